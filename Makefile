@@ -15,6 +15,8 @@ TOOLS := .venv/tools-$(SUM)
 DOCS := .venv/docs-$(SUM)
 NATIVE := build/native/installed$(if $(wildcard /usr/include/rdma/fi_rma.h),-with-rdma)
 WEED := build/seaweedfs/bin/weed
+BACKENDS := .venv/backends/installed-$(SUM)
+JAVA := build/java/bin/java
 OLDEST := .venv/oldest/installed-$(SUM)
 # Tests for `make oldest`. They exercise the runtime dependencies, and the last one is an end-to-end run.
 OLDEST_TESTS := $(addprefix tests/unit/,config/test_config.py transport/test_key.py test_plugins.py \
@@ -26,15 +28,15 @@ PYTEST := $(PY) -m pytest -n $(shell echo $$(($$(nproc) + 1))) --dist worksteal
 TYPED := $(foreach d,ps docs examples benchmarks experiments,$(if $(wildcard $(d)/*.py),$(d)))
 
 .DEFAULT_GOAL := help
-.PHONY: help test test-fast test-rdma oldest soak acceptance data bench demo docs native lint style types format constraints clean
+.PHONY: help test test-fast test-rdma oldest soak acceptance test-backends data bench demo docs native lint style types format constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z-]+):[^#]*## */  make \1\t/' | expand -t 20
 
 # Tests start hundreds of processes. Cache bytecode so that they do not each recompile the package, and keep numerical
 # libraries from starting one thread per core in each of them.
-test test-fast oldest soak acceptance: export PYTHONDONTWRITEBYTECODE :=
-test test-fast oldest soak acceptance: export OMP_NUM_THREADS := 1
+test test-fast oldest soak acceptance test-backends: export PYTHONDONTWRITEBYTECODE :=
+test test-fast oldest soak acceptance test-backends: export OMP_NUM_THREADS := 1
 
 test: $(NATIVE) $(TOOLS)  ## run the test suite; select tests with ARGS="-k ssp"
 	$(PYTEST) --durations=25 $(ARGS)
@@ -57,6 +59,12 @@ soak: $(NATIVE) $(TOOLS)  ## run the test suite and the long tests, with many mo
 
 acceptance: $(NATIVE) $(TOOLS) $(WEED)  ## compare interrupted jobs with undisturbed ones; downloads two pretrained models
 	$(PYTEST) tests/acceptance -m "" -o faulthandler_timeout=1800 $(ARGS)
+	$(if $(ARGS),,$(MAKE) test-backends)
+
+# One test at a time, because each process would start its own clusters.
+test-backends: $(NATIVE) $(BACKENDS) $(if $(shell command -v java),,$(JAVA))  ## run the Ray and Spark tests, as `make acceptance` does last
+	PATH="$$PATH:$$(pwd)/$(dir $(JAVA))" .venv/backends/bin/python -m pytest tests/integration/engines tests/spark \
+	  -m acceptance -o faulthandler_timeout=600 $(ARGS)
 
 data:  ## download the public datasets into DATA, $PS_DATA or ./data; ARGS="mnist a9a" selects some
 	$(PYTHON) benchmarks/download_data.py $(if $(DATA),--data "$(DATA)") $(ARGS)
@@ -126,6 +134,21 @@ $(OLDEST): $(TOOLS)
 	@$(PY) -m uv pip install -q --python .venv/oldest --resolution lowest-direct --only-binary :all: -r pyproject.toml
 	@$(PY) -m uv pip install -q --python .venv/oldest 'pytest>=9' 'hypothesis>=6.100' 'safetensors>=0.5'
 	@touch $@
+
+# Ray and Spark get an environment on top of .venv, so that they cannot slow down or change the other targets.
+SITE := -c 'import site; print(site.getsitepackages()[0])'
+$(BACKENDS): $(TOOLS)
+	@echo "Installing Ray and Spark into .venv/backends (1 GB) ..."
+	@$(PY) -m venv --clear --without-pip .venv/backends
+	@echo "import site; site.addsitedir('$$($(PY) $(SITE))')" >"$$(.venv/backends/bin/python $(SITE))/base.pth"
+	@$(subst $(PY),.venv/backends/bin/python,$(INSTALL)) -e '.[ray,spark]'
+	@touch $@
+
+$(JAVA):
+	@conda=$$(command -v micromamba || command -v mamba || command -v conda) \
+	  || { echo "make: Spark needs Java 17 or newer. Run: sudo apt-get install default-jre-headless" >&2; exit 1; }; \
+	echo "Installing Java into build/java ..." && \
+	"$$conda" create -y -q -p "$$(pwd)/build/java" --override-channels -c conda-forge openjdk=17
 
 # SeaweedFS is the S3-compatible server of the storage tests. Without it, they are skipped.
 $(WEED):

@@ -11,13 +11,16 @@ from typing import Any
 import numpy as np
 import pytest
 
-pytest.importorskip("pyspark", reason="pyspark is not installed (pip install pyspark: 490 MB)")
+pytest.importorskip("pyspark", reason="pyspark is not installed (make acceptance installs it)")
 
 import ps.spark
 from ps.errors import ConfigError, PeerError
 from tests.spark import rows
 
-pytestmark = pytest.mark.filterwarnings("ignore:PySpark does not yet fully support pandas:FutureWarning")
+pytestmark = [
+    pytest.mark.acceptance,
+    pytest.mark.filterwarnings("ignore:PySpark does not yet fully support pandas:FutureWarning"),
+]
 
 W = np.array([2.0, -3.0])
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import shutil
 import socket
 import subprocess
@@ -16,8 +17,9 @@ from typing import NamedTuple
 
 import pytest
 
-START_S = 40.0
-ENGINES = ("command", "ssh", "mpi", "slurm", "kubernetes", "ray", "spark")
+START_S = 90.0
+RAY, SPARK = (pytest.param(name, marks=pytest.mark.acceptance) for name in ("ray", "spark"))
+ENGINES = ("command", "ssh", "mpi", "slurm", "kubernetes", RAY, SPARK)
 
 
 class BackendSetup(NamedTuple):
@@ -158,31 +160,36 @@ def kubernetes(folder: Path, cleanup: ExitStack) -> BackendSetup:
 
 def ray(folder: Path, cleanup: ExitStack) -> BackendSetup:
     """Start two Ray nodes on this machine."""
-    pytest.importorskip("ray", reason="ray is not installed (pip install ray: 240 MB)")
-    tool, port = str(Path(sys.executable).with_name("ray")), free_port()
+    pytest.importorskip("ray", reason="ray is not installed (make acceptance installs it)")
+    tool, port, client_port = str(Path(sys.executable).with_name("ray")), free_port(), free_port()
+    # Without this file, the head node queries cloud metadata services even if usage statistics are disabled.
+    (folder / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
+    env = {"HOME": str(folder), "RAY_USAGE_STATS_ENABLED": "0"}
+    env |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
+    host = "127.0.0.2"  # Ray would replace 127.0.0.1 with the external address
     # Unix socket paths have a length limit
     temp_dir = cleanup.enter_context(TemporaryDirectory(prefix="r", dir="/tmp"))
-    node_flags = ["--block", "--num-cpus=1", "--node-ip-address=127.0.0.1", "--object-store-memory=100000000"]
+    node_flags = ["--block", "--num-cpus=1", f"--node-ip-address={host}", "--object-store-memory=100000000"]
     head_flags = [
         "--head",
         f"--port={port}",
+        f"--ray-client-server-port={client_port}",
         "--include-dashboard=false",
         f"--temp-dir={temp_dir}",
         "--disable-usage-stats",
     ]
-    for flags in (head_flags, [f"--address=127.0.0.1:{port}"]):
-        node = subprocess.Popen(
-            [tool, "start", *flags, *node_flags], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-        )
+    for flags in (head_flags, [f"--address={host}:{port}"]):
+        node = subprocess.Popen([tool, "start", *flags, *node_flags], env=os.environ | env, stdout=subprocess.DEVNULL)
         cleanup.callback(node.wait)
         cleanup.callback(node.terminate)
-        retry_until_success([tool, "status", f"--address=127.0.0.1:{port}"])
-    return BackendSetup(["--on", "ray", f"--engine-args=--address 127.0.0.1:{port}"], {})
+        retry_until_success([tool, "status", f"--address={host}:{port}"], env)
+    env["CLIENT_ADDRESS"] = f"ray://{host}:{client_port}"
+    return BackendSetup(["--on", "ray", f"--engine-args=--address {host}:{port}"], env)
 
 
 def spark(folder: Path, cleanup: ExitStack) -> BackendSetup:
     """Configure a local Spark cluster with two executor processes."""
-    pytest.importorskip("pyspark", reason="pyspark is not installed (pip install pyspark: 490 MB)")
+    pytest.importorskip("pyspark", reason="pyspark is not installed (make acceptance installs it)")
     require_program("java", "openjdk-17-jre-headless")
     settings = {"spark.executor.memory": "1g", "spark.ui.enabled": "false", "spark.driver.host": "127.0.0.1"}
     flags = " ".join(f"--conf {name}={value}" for name, value in settings.items())

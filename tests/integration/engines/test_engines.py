@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from tests.integration.engines.conftest import BackendSetup
+from tests.integration.engines.conftest import RAY, BackendSetup
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 DEADLINE_S = 100.0
@@ -109,7 +109,7 @@ def test_hung_remote_server_is_killed_and_replaced(tmp_path: Path, backend: Back
     assert processes_in(tmp_path) == []
 
 
-@pytest.mark.parametrize("backend", ["command", "slurm", "ray"], indirect=True)
+@pytest.mark.parametrize("backend", ["command", "slurm", RAY], indirect=True)
 def test_remote_worker_traceback_is_printed_last(tmp_path: Path, backend: BackendSetup) -> None:
     result = psctl_run(tmp_path, backend, FAIL)
     assert result.returncode == 1, result.stdout + result.stderr
@@ -117,7 +117,7 @@ def test_remote_worker_traceback_is_printed_last(tmp_path: Path, backend: Backen
     assert processes_in(tmp_path) == []
 
 
-@pytest.mark.parametrize("backend", ["command", "ray"], indirect=True)
+@pytest.mark.parametrize("backend", ["command", RAY], indirect=True)
 def test_killed_launcher_leaves_no_remote_processes(tmp_path: Path, backend: BackendSetup) -> None:
     (tmp_path / "train.py").write_text(TRAIN.replace("client.clock < 20", "True"))
     popen_args = {"env": environment(backend), "cwd": tmp_path, "stdout": subprocess.PIPE, "text": True}
@@ -144,7 +144,21 @@ def test_unreachable_host_is_reported_before_launch(tmp_path: Path, backend: Bac
 
 @pytest.mark.parametrize("backend", ["kubernetes"], indirect=True)
 def test_missing_image_is_reported(tmp_path: Path, backend: BackendSetup) -> None:
-    result = psctl_run(tmp_path, backend._replace(env={**backend.env, "WAITS_FOR": "ErrImagePull"}), FAIL)
+    flags = [*backend.flags[:-1], f"{backend.flags[-1]} --start-timeout 0.1"]
+    result = psctl_run(tmp_path, BackendSetup(flags, {**backend.env, "WAITS_FOR": "ErrImagePull"}), FAIL)
     assert (result.returncode, result.stdout) == (2, "")
     message = "Only 0 of 2 tasks connected to this machine: ErrImagePull: no such image"
     assert result.stderr == f"psctl run: --on kubernetes: {message}\n"
+
+
+@pytest.mark.parametrize("backend", [RAY], indirect=True)
+def test_ray_client_address_is_accepted(tmp_path: Path, backend: BackendSetup) -> None:
+    flags = ["--on", "ray", f"--engine-args=--address {backend.env['CLIENT_ADDRESS']}"]
+    run_and_verify(tmp_path, backend._replace(flags=flags), TRAIN)
+
+
+@pytest.mark.parametrize("backend", [RAY], indirect=True)
+def test_ray_start_timeout_limits_the_wait_for_resources(tmp_path: Path, backend: BackendSetup) -> None:
+    flags = [*backend.flags[:-1], f"{backend.flags[-1]} --num-cpus 64 --start-timeout 1"]
+    result = psctl_run(tmp_path, backend._replace(flags=flags), FAIL)
+    assert result.returncode == 2 and "for each of 2 workers within 1 s" in result.stderr, result.stderr
