@@ -32,7 +32,13 @@ namespace nb = nanobind;
 namespace ps {
 
 using Clock = std::chrono::steady_clock;
-constexpr auto POST_TIMEOUT = std::chrono::seconds(5);
+constexpr auto POST_TIMEOUT = std::chrono::seconds(5);  // for a request that makes no progress
+constexpr uint32_t API_VERSION = FI_VERSION(1, 17);
+
+// Registered memory must fill whole pages, because fork-safe mode hides those pages from child processes.
+struct alignas(4096) FlagPage {
+    uint64_t flags[512];
+};
 
 // A remote byte range that remains to be read, and its local destination.
 struct Transfer {
@@ -72,18 +78,13 @@ public:
         hints->domain_attr->mr_mode = FI_MR_LOCAL | FI_MR_VIRT_ADDR | FI_MR_ALLOCATED | FI_MR_PROV_KEY | FI_MR_ENDPOINT;
         hints->domain_attr->threading = FI_THREAD_SAFE;
         hints->fabric_attr->prov_name = strdup(provider.c_str());
-        const int r = fi_getinfo(FI_VERSION(1, 17), nullptr, nullptr, 0, hints, &info_);
+        const int r = fi_getinfo(API_VERSION, nullptr, nullptr, 0, hints, &info_);
         fi_freeinfo(hints);
         check(r, "fi_getinfo");
         try {
             check(fi_fabric(info_->fabric_attr, &fabric_, nullptr), "fi_fabric");
             check(fi_domain(fabric_, info_, &domain_, nullptr), "fi_domain");
-            fi_cq_attr cq{};
-            cq.format = FI_CQ_FORMAT_CONTEXT;
-            cq.size = 1024;
-            cq.wait_obj = FI_WAIT_FD;
-            check(fi_cq_open(domain_, &cq, &cq_, nullptr), "fi_cq_open");
-            check(fi_control(&cq_->fid, FI_GETWAIT, &cq_fd_), "FI_GETWAIT");
+            open_completion_queue();
             fi_av_attr av{};
             av.type = FI_AV_TABLE;
             check(fi_av_open(domain_, &av, &av_, nullptr), "fi_av_open");
@@ -95,8 +96,8 @@ public:
             completion_fd_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
             if (wake_fd_ < 0 || completion_fd_ < 0)
                 throw std::runtime_error("Cannot create an eventfd. Check `ulimit -n`.");
-            add(reinterpret_cast<uint64_t>(flags_), sizeof flags_);
-            for (uint64_t& flag : flags_) slots_.push_back(&flag);
+            add(reinterpret_cast<uint64_t>(flag_page_.get()), sizeof(FlagPage));
+            for (uint64_t& flag : flag_page_->flags) slots_.push_back(&flag);
             thread_ = std::thread([this] { run(); });
         } catch (...) {
             close_all();
@@ -176,6 +177,22 @@ public:
 private:
     void check(long r, const char* what) {
         if (r < 0) throw std::runtime_error(std::string(what) + ": " + fi_strerror(static_cast<int>(-r)));
+    }
+
+    // Leaves `cq_fd_` at -1 if the provider has no file descriptor to wait on, as with EFA in most configurations.
+    void open_completion_queue() {
+        fi_cq_attr attr{};
+        attr.format = FI_CQ_FORMAT_CONTEXT;
+        attr.size = 1024;
+        attr.wait_obj = FI_WAIT_FD;
+        fid_cq* cq;
+        if (fi_cq_open(domain_, &attr, &cq, nullptr) < 0) {
+            attr.wait_obj = FI_WAIT_NONE;
+            check(fi_cq_open(domain_, &attr, &cq, nullptr), "fi_cq_open");
+        } else if (fi_control(&cq->fid, FI_GETWAIT, &cq_fd_) < 0) {
+            cq_fd_ = -1;
+        }
+        cq_ = cq;
     }
 
     fid_mr* register_memory(uint64_t address, size_t size) {
@@ -258,6 +275,7 @@ private:
                 break;
             }
             ++request->in_flight;
+            request->deadline = Clock::now() + POST_TIMEOUT;
             transfer.local += size;
             transfer.remote += size;
             transfer.remaining -= size;
@@ -277,20 +295,32 @@ private:
                 if (fi_cq_readerr(cq_, &error, 0) > 0)
                     on_completion(error.op_context, error.err ? error.err : FI_EOTHER);
             }
-            if (r > 0 || r == -FI_EAVAIL) continue;
-            fid* all[] = {&cq_->fid};
-            if (fi_trywait(fabric_, all, 1) != FI_SUCCESS) continue;
-            pollfd fds[] = {{cq_fd_, POLLIN, 0}, {wake_fd_, POLLIN, 0}};
-            poll(fds, 2, posting_.empty() ? 100 : 1);  // retry soon while connecting or while the provider is full
-            uint64_t count;
-            (void)!::read(wake_fd_, &count, sizeof count);
+            if (r <= 0 && r != -FI_EAVAIL) wait_for_work();
         }
+    }
+
+    // Sleeps until there may be a completion or a new request.
+    void wait_for_work() {
+        // Retry soon while connecting or while the provider is full.
+        long timeout_us = posting_.empty() ? 100'000 : 1000;
+        if (cq_fd_ < 0) {
+            // Poll even when idle: some providers serve a peer's reads only while the completion queue is being read.
+            timeout_us = reading_.empty() ? 1000 : 20;
+        } else if (fid* queue = &cq_->fid; fi_trywait(fabric_, &queue, 1) != FI_SUCCESS) {
+            return;
+        }
+        pollfd fds[] = {{cq_fd_, POLLIN, 0}, {wake_fd_, POLLIN, 0}};  // a negative descriptor is ignored
+        const timespec timeout{0, timeout_us * 1000};
+        ppoll(fds, 2, &timeout, nullptr);
+        uint64_t count;
+        (void)!::read(wake_fd_, &count, sizeof count);
     }
 
     void on_completion(void* context, int error) {
         if (!context) return;
         ReadRequest* request = reinterpret_cast<Operation*>(context)->read;
         --request->in_flight;
+        request->deadline = Clock::now() + POST_TIMEOUT;
         if (error) request->error = error;
         if (std::find(posting_.begin(), posting_.end(), request) == posting_.end()) advance(request);
     }
@@ -321,8 +351,8 @@ private:
     int cq_fd_ = -1, wake_fd_ = -1, completion_fd_ = -1;
     uint64_t last_key_ = 0;
     const pid_t pid_ = getpid();
-    alignas(64) uint64_t flags_[512];
-    std::vector<uint64_t*> slots_;  // unused elements of `flags_`; owned by the progress thread
+    const std::unique_ptr<FlagPage> flag_page_ = std::make_unique<FlagPage>();
+    std::vector<uint64_t*> slots_;  // unused flags of `flag_page_`; owned by the progress thread
     std::mutex lock_;  // guards the members below, except `posting_`, which the progress thread owns
     std::map<uint64_t, MemoryRegion> memory_;
     std::deque<std::unique_ptr<ReadRequest>> waiting_;
@@ -337,6 +367,9 @@ private:
 
 NB_MODULE(_fabric, m) {
     using ps::Fabric;
+    if (const uint32_t version = fi_version(); version < ps::API_VERSION)  // fi_getinfo would only report ENOSYS
+        throw std::runtime_error("found libfabric " + std::to_string(FI_MAJOR(version)) + "." +
+                                 std::to_string(FI_MINOR(version)));
     nb::class_<Fabric>(m, "Fabric")
         .def(nb::init<const std::string&>(), nb::arg("provider"))
         .def_prop_ro("name", &Fabric::name)

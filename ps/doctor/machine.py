@@ -21,6 +21,7 @@ MEMORY_BYTES_MIN = 1 << 30
 CORES_MIN = 2  # one for compute and one for communication
 EARLIEST_BOOT_TIME = 1_735_689_600.0  # 2025-01-01; an earlier time means that the clock was never set
 SHM = Path("/dev/shm")
+RDMA_DEVICES = Path("/sys/class/infiniband")
 
 
 def check_open_files(soft: int, hard: int) -> Finding:
@@ -33,6 +34,14 @@ def check_open_files(soft: int, hard: int) -> Finding:
     )
     detail = f"limit {soft}, expected {FILES_MIN} or more for clusters of hundreds of peers"
     return warning("open files", detail, f"ulimit -n {FILES_MIN}{hard_limit_hint}")
+
+
+def check_locked_memory(limit: int, total: int) -> Finding:
+    """Check the limit on locked memory, which RDMA needs, against the machine's memory. -1 means unlimited."""
+    if limit == resource.RLIM_INFINITY or limit >= total:
+        return ok("locked memory", "no limit")
+    detail = f"limit {format_memory(limit)}; --transport fabric locks every buffer that it sends or receives"
+    return warning("locked memory", detail, "ulimit -l unlimited (systemd: LimitMEMLOCK=infinity)")
 
 
 def check_shm_size(nbytes: int | None) -> Finding:
@@ -93,6 +102,8 @@ def check_limits() -> Iterator[Finding]:
     yield check_shm_size(None if shm is None else shm.f_blocks * shm.f_frsize)
     memory_info = meminfo()
     yield check_memory(memory_info["MemTotal"], memory_info["MemAvailable"], tightest_limit(memory_limit, "memory"))
+    if any(RDMA_DEVICES.glob("*")):
+        yield check_locked_memory(resource.getrlimit(resource.RLIMIT_MEMLOCK)[0], memory_info["MemTotal"])
     yield check_cores(len(os.sched_getaffinity(0)), tightest_limit(core_limit, "cpu"))
     yield check_malloc(hasattr(ctypes.CDLL(None), "mallopt"), " ".join(platform.libc_ver()).strip() or "unknown libc")
     yield check_pidfd(has_pidfd())

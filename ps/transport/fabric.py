@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import logging
 import os
+import platform
+import re
 import struct
 import time
 from collections import deque
@@ -41,6 +43,13 @@ PROBE_INTERVAL_S = 1.0  # interval between requests for an overdue acknowledgmen
 PEER_TIMEOUT_S = 10.0  # an unreachable peer's buffers are revoked after this much silence
 REVOCATION_FLAG = struct.Struct("<QQ")  # follows the descriptor header: address and key of the revocation flag
 LOCATION = struct.Struct("<IQQQ")  # buffer index in the message, address, key, size in bytes
+FORK_SAFE_KERNEL = (5, 13)  # the first Linux that keeps registered memory intact across a fork
+
+
+def _request_fork_safety() -> None:
+    """Let scripts fork, as data loaders do. On older kernels, verbs would corrupt memory and EFA would abort."""
+    if tuple(map(int, re.findall(r"\d+", platform.release())[:2])) < FORK_SAFE_KERNEL:
+        os.environ.setdefault("RDMAV_FORK_SAFE", "1")  # both providers read it
 
 
 class PendingRead:
@@ -59,12 +68,13 @@ class RdmaDevice:
 
     def __init__(self, region: SharedRegion) -> None:
         """Open the first usable provider, or raise ConfigError if libfabric or an RDMA device is missing."""
+        _request_fork_safety()
         try:
             from ps.transport import _fabric
-        except ImportError:
+        except ImportError as error:
             raise ConfigError(
-                "transport: fabric requires libfabric at build time and at run time. Run `apt-get install "
-                "libfabric-dev` and then `make native`, or use `--transport auto`."
+                f"transport: fabric requires libfabric 1.17 or newer at build time and at run time ({error}). Run "
+                "`apt-get install libfabric-dev` and then `make native`, or use `--transport auto`."
             ) from None
         forced_provider = os.environ.get(PROVIDER_ENV, "")
         self.is_forced = bool(forced_provider)  # use RDMA even for peers on this host

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -82,6 +83,25 @@ def test_messages_arrive_intact_and_in_order(server: ZmqTransport) -> None:
             wait_for_release(server, released, list(range(20)))
         finally:
             child.kill()
+
+
+def test_provider_without_wait_descriptor_is_polled(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(fabric.PROVIDER_ENV, "shm")  # like EFA, it refuses FI_WAIT_FD
+    with closing(ZmqTransport(SERVER, JOB)) as server:
+        server.enable_zero_copy(use_rdma=True)
+        with closing(connect_peer(server, server.listen("tcp://127.0.0.1:0"))) as worker:
+            send(server, OTHER, shared_message(server, 1))
+            assert rdma_peer(server, OTHER).has_outstanding
+            assert (receive(worker)[1].buffers[0].view(np.int64) == 1).all()
+
+
+@pytest.mark.parametrize(("kernel", "expected"), [("4.18.0-553.el8", "1"), ("5.4.0", "1"), ("5.13.0-1-aws", None)])
+def test_old_kernel_gets_fork_safe_mode(monkeypatch: pytest.MonkeyPatch, kernel: str, expected: str | None) -> None:
+    monkeypatch.setattr("platform.release", lambda: kernel)
+    with mock.patch.dict(os.environ), closing(ZmqTransport(SERVER, JOB)) as transport:
+        os.environ.pop("RDMAV_FORK_SAFE", None)
+        transport.enable_zero_copy(use_rdma=True)
+        assert os.environ.get("RDMAV_FORK_SAFE") == expected
 
 
 def test_buffers_sent_to_killed_process_are_released(server: ZmqTransport, monkeypatch: pytest.MonkeyPatch) -> None:

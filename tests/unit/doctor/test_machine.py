@@ -26,6 +26,8 @@ NOW = 1_790_000_000.0
         (machine.check_open_files(-1, -1), "ok", "no limit"),
         (machine.check_open_files(1024, -1), "warning", "ulimit -n 4096"),
         (machine.check_open_files(1024, 2048), "warning", "which the hard limit 2048 does not allow"),
+        (machine.check_locked_memory(-1, GIB), "ok", "no limit"),
+        (machine.check_locked_memory(8 << 20, GIB), "warning", "limit 8.* MiB.*ulimit -l unlimited"),
         (machine.check_shm_size(2 * GIB), "ok", "2.0 GiB"),
         (machine.check_shm_size(64 << 20), "warning", "64 MiB, expected 1.0 GiB or more; .*--shm-size"),
         (machine.check_shm_size(None), "warning", "none"),
