@@ -3,12 +3,13 @@
 # `psctl run --on slurm` instead. Submit it from your script's folder, which must be on a shared file system:
 #   sbatch two-kinds.sbatch train.py ARGS
 # Two minutes before the time limit, the job writes a final checkpoint and requeues itself to resume later.
+# Training continues if a worker node fails (--no-kill). If a server node fails, Slurm requeues the job.
 #
 #SBATCH --job-name=ps --output=slurm-%j.log --open-mode=append --requeue --signal=B:USR1@120
 #SBATCH --time=4:00:00
 #SBATCH --nodes=2 --ntasks-per-node=1 --cpus-per-task=4
 #SBATCH hetjob
-#SBATCH --nodes=4 --ntasks-per-node=1 --cpus-per-task=8 --gres=gpu:1
+#SBATCH --nodes=4 --ntasks-per-node=1 --cpus-per-task=8 --gres=gpu:1 --no-kill
 
 : "${1:?Missing training script. Usage: sbatch two-kinds.sbatch train.py}" # workers would idle, waiting for a job
 
@@ -18,7 +19,7 @@ export PS_KEY PS_CONTROLLER
 rm -f "$PS_KEY" # may be left from before a requeue
 psctl key "$PS_KEY" && trap 'rm -f "$PS_KEY"' EXIT || exit
 
-psctl controller --host "${PS_CONTROLLER%:*}" --port "${PS_CONTROLLER#*:}" --optimizer sgd:lr=1 \
+psctl controller --host "${PS_CONTROLLER%:*}" --port "${PS_CONTROLLER#*:}" \
     --servers "$SLURM_JOB_NUM_NODES_HET_GROUP_0" --workers "$SLURM_JOB_NUM_NODES_HET_GROUP_1" \
     --checkpoint-dir "checkpoints-$SLURM_JOB_ID" &
 controller=$!

@@ -192,3 +192,17 @@ def test_pod_counts_follow_config_map(tmp_path: Path) -> None:
     replicas = tomllib.loads(data["run.toml"])["replicas"]
     assert servers["completions"] == servers["parallelism"] == int(data["servers"]) * replicas
     assert manifests["PodDisruptionBudget", "ps-servers"]["spec"]["minAvailable"] == servers["completions"] - 1
+
+
+@pytest.mark.parametrize(("folder", "label"), [("run", "controller-uid"), ("jobset", "jobset-uid")])
+def test_launch_id_outlives_restarts(tmp_path: Path, folder: str, label: str) -> None:
+    (container,) = dict(pods(kustomize_build(folder, tmp_path)))["ps-controller"]["spec"]["containers"]
+    values: dict[str, str] = {}
+    for variable in container["env"]:  # $(NAME) refers only to earlier variables
+        text = variable.get("value") or str(variable["valueFrom"])
+        values[variable["name"]] = text.replace("$(JOB)", values.get("JOB", ""))
+    assert label in values["PS_LAUNCH_ID"]
+
+
+def test_run_leaves_the_optimizer_to_the_script() -> None:
+    assert "optimizer" not in tomllib.loads((FOLDER / "run/run.toml").read_text())

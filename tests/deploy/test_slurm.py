@@ -38,3 +38,8 @@ def test_psctl_commands_are_valid() -> None:
     assert [command.split()[0] for command in commands] == ["key", "controller", "server", "worker"]
     for command in commands:
         check_psctl(shlex.split(command))
+
+
+def test_script_survives_worker_nodes_and_leaves_the_optimizer_to_the_script() -> None:
+    servers, workers = SCRIPT.read_text().split("#SBATCH hetjob")
+    assert re.search(r"(?m)^#SBATCH .*--no-kill", workers) and "--optimizer" not in servers + workers

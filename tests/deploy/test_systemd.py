@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -60,3 +61,14 @@ def test_agent_stop_timeout_exceeds_worker_grace_period() -> None:
     allowed = re.search(r"TimeoutStopSec=(\d+)s", (FOLDER / "ps-agent@.service").read_text())
     assert allowed
     assert int(allowed[1]) > GRACE_S + CLOSE_S
+
+
+def test_controller_leaves_the_optimizer_to_the_script() -> None:
+    assert "optimizer" not in tomllib.loads((FOLDER / "controller.toml").read_text())
+
+
+@pytest.mark.parametrize("unit", ["ps-agent@.service", "ps-server@.service"])
+def test_unit_can_use_accelerators_and_rdma(unit: str) -> None:
+    text = (FOLDER / unit).read_text() + (FOLDER / "ps-.service.d/common.conf").read_text()
+    settings = dict(re.findall(r"(?m)^(\w+)=(.*)$", text))
+    assert settings["LimitMEMLOCK"] == "infinity" and not {"PrivateDevices", "ProtectClock"} & settings.keys()

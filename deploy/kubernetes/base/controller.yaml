@@ -38,6 +38,7 @@ spec:
             - name: JOB
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}
+            - {name: PS_LAUNCH_ID, value: "$(JOB)"} # a replacement pod does not repeat resume = "never" or N
             - {name: SERVERS, valueFrom: {configMapKeyRef: {name: ps-run, key: servers}}}
             - {name: WORKERS, valueFrom: {configMapKeyRef: {name: ps-run, key: workers}}}
           ports:
