@@ -21,8 +21,9 @@ from ps.errors import ConfigError
 
 HEAD_BYTES_MAX = 16 << 10  # browsers send a few hundred bytes
 REQUEST_S = 10.0
-CONNECTIONS_MAX = 64  # concurrent connections beyond this get a 503 reply
-OPEN_MAX = 128  # connections beyond this are closed immediately, to save file descriptors
+CONNECTIONS_MAX = 64  # concurrent connections beyond this get a 503 reply, except for probes
+OPEN_MAX = 128  # a connection beyond this displaces the oldest one, to save file descriptors
+PROBE_PATHS = ("/alive", "/ready")  # a 503 here would make an orchestrator restart a healthy process
 CALL_S = 10.0
 DRAIN_S = 1.0  # time for in-flight replies to finish at shutdown
 TLS = b"\x16"  # first byte of a TLS handshake
@@ -78,7 +79,7 @@ class HttpServer:
     def __init__(self, address: str, handler: Callable[[Request], Reply], option: str = "--http") -> None:
         self._host, port = split_address(option, address)
         self._handler = handler
-        self._connections = 0
+        self._connections: dict[asyncio.StreamWriter, asyncio.Timeout] = {}  # oldest first
         self._executor = ThreadPoolExecutor(1, "ps http")
         self._loop = asyncio_thread.acquire()
         try:
@@ -126,17 +127,18 @@ class HttpServer:
         return await asyncio.start_server(self._serve, self._host, port, limit=HEAD_BYTES_MAX)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._connections >= OPEN_MAX:
-            writer.close()
-            return
-        self._connections += 1
+        if len(self._connections) >= OPEN_MAX:
+            oldest = self._connections.pop(next(iter(self._connections)))
+            if not oldest.expired():
+                oldest.reschedule(0)
         try:
-            async with asyncio.timeout(REQUEST_S):
+            async with asyncio.timeout(REQUEST_S) as deadline:
+                self._connections[writer] = deadline
                 await self._serve_one(reader, writer)
         except (TimeoutError, OSError, asyncio.IncompleteReadError):
             pass  # the client disconnected or timed out
         finally:
-            self._connections -= 1
+            self._connections.pop(writer, None)
             with suppress(OSError):
                 writer.close()
 
@@ -159,7 +161,7 @@ class HttpServer:
     async def _reply(self, method: str, request: Request) -> Reply:
         if method not in ("GET", "HEAD"):
             return text_reply("Only GET and HEAD are supported.", HTTPStatus.METHOD_NOT_ALLOWED)
-        if self._connections > CONNECTIONS_MAX:
+        if len(self._connections) > CONNECTIONS_MAX and request.path not in PROBE_PATHS:
             return text_reply("Too many concurrent connections. Try again later.", HTTPStatus.SERVICE_UNAVAILABLE)
         if is_loopback(self._host) and not is_loopback(host_of(request)):
             # Prevent DNS rebinding: a remote site could point its name at this host to read a loopback-only service.

@@ -121,6 +121,16 @@ def test_idle_connections_cannot_exhaust_file_descriptors(server: HttpServer, mo
         assert [connection.recv(1) for connection in closed] == [b""] * 6
 
 
+@pytest.mark.parametrize("idle", [3, 9])
+def test_idle_connections_do_not_fail_probes(server: HttpServer, monkeypatch: pytest.MonkeyPatch, idle: int) -> None:
+    monkeypatch.setattr(web, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(web, "OPEN_MAX", 5)
+    with ExitStack() as stack:
+        for _ in range(idle):
+            stack.enter_context(socket.create_connection(("127.0.0.1", server.port), DEADLINE_S))
+        assert [fetch(server, path)[0] for path in ("/alive", "/ready")] == [HTTPStatus.OK] * 2
+
+
 def test_port_in_use_raises_with_port_number(server: HttpServer) -> None:
     with pytest.raises(ConfigError, match=rf"--http: Cannot listen on.*{server.port}"):
         HttpServer(server.address, echo)
