@@ -17,6 +17,7 @@ from ps.experiments.tables import (
     ReportTable,
     condition_table,
     environment_table,
+    escape_markdown,
     failure_table,
     finding_table,
     latex,
@@ -140,6 +141,7 @@ def _render(name: str, results: Results, groups: Sequence[ReportSection], tables
         keep_trailing_newline=True,
         undefined=StrictUndefined,
     )
+    jinja.filters["text"] = escape_markdown
     return jinja.get_template(name).render(
         experiment=results.experiment,
         state=format_progress(results),

@@ -6,6 +6,7 @@ import csv
 import io
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -127,10 +128,14 @@ def summary_csv(summaries: Sequence[ArmSummary]) -> str:
         spreads = [*(summary.spread(name) for name in SPREADS), *(summary.to_target(cost) for cost in COSTS)]
         numbers = [number for spread in spreads for number in (spread.median, spread.low, spread.high)]
         tuned = json.dumps(summary.tuned, sort_keys=True)
-        rows.writerow(
-            [summary.arm, summary.axis, summary.links, *counts, tuned, *("" if math.isnan(n) else n for n in numbers)]
-        )
+        labels = map(escape_csv, (summary.arm, summary.axis, summary.links))
+        rows.writerow([*labels, *counts, tuned, *("" if math.isnan(n) else n for n in numbers)])
     return text.getvalue()
+
+
+def escape_csv(text: str) -> str:
+    """Prefix an apostrophe to text that a spreadsheet would evaluate as a formula."""
+    return f"'{text}" if text.lstrip().startswith(("=", "+", "-", "@")) else text
 
 
 def tuning_table(results: Results) -> ReportTable | None:
@@ -256,12 +261,31 @@ def _escape_latex(text: str) -> str:
     return "".join(_LATEX.get(character, character) for character in text)
 
 
+# Matches only where a character can start markup, so that `train_loss`, `<= 0.5` and `[1, 2]` stay readable as source.
+_MARKDOWN = re.compile(
+    r"""
+    [\\`|~$]
+    | \*(?=\S) | (?<=\S)\* | ^\*(?=\ )    # emphasis, list item
+    | (?<![^\W_])_ | _(?![^\W_])          # emphasis
+    | <(?=[^\s=]) | &(?=\#?\w+;)          # HTML, autolink, entity
+    | (?<=\])[(:]                         # link, link definition
+    | ^[\#>] | ^[-+](?=[-\ ])             # heading, quote, list item, rule
+    | (?<=^\d)[.)](?=\ )                  # numbered list item
+    """,
+    re.VERBOSE,
+)
+
+
 def markdown(table: ReportTable) -> str:
     """Format a table as GitHub Markdown. Multi-line cells, such as tracebacks, keep only their last line."""
-    rows = [table.head, ("---",) * len(table.head), *table.rows]
-    return "\n".join(f"| {' | '.join(_escape_markdown(text) for text in row)} |" for row in rows)
+    head, *rows = [[escape_markdown(_last_line(text)) for text in row] for row in (table.head, *table.rows)]
+    return "\n".join(f"| {' | '.join(row)} |" for row in (head, ["---"] * len(head), *rows))
 
 
-def _escape_markdown(text: str) -> str:
-    lines = [line.strip() for line in text.splitlines() if line.strip()]
-    return lines[-1].replace("|", r"\|") if lines else ""
+def escape_markdown(text: str) -> str:
+    """Return one line of Markdown that renders as `text`."""
+    return _MARKDOWN.sub(r"\\\g<0>", " ".join(text.strip().splitlines()))
+
+
+def _last_line(text: str) -> str:
+    return "".join(text.strip().splitlines()[-1:])

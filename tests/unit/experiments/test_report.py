@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from markdown_it import MarkdownIt
 from pyarrow import parquet
 
 from ps.cli.main import main
@@ -20,7 +21,7 @@ from ps.experiments import report as report_module
 from ps.experiments.cells import Cell, Settings, final_cells
 from ps.experiments.plot_style import RenderedPlot
 from ps.experiments.results_loader import read_results
-from ps.experiments.tables import ReportTable, markdown, tuning_table
+from ps.experiments.tables import ReportTable, escape_markdown, markdown, tuning_table
 from ps.metrics import Metrics
 from tests.unit.experiments.sweeps import PEERS, FakeRun, RunFactory, metric_rows, write_cell, write_sweep
 
@@ -492,3 +493,35 @@ def test_non_sweep_folder_gives_one_line_error(tmp_path: Path, capsys: pytest.Ca
     assert capsys.readouterr().err == (
         f"psctl report: '{tmp_path}' is not a sweep folder: it has no experiment.toml.\n"
     )
+
+
+def render_markdown(source: str) -> tuple[set[str], str]:
+    """Return the elements and the text that an independent parser finds."""
+    blocks = MarkdownIt().enable(["table", "strikethrough"]).parse(source)
+    inline = [child for block in blocks for child in block.children or ()]
+    return {token.type for token in [*blocks, *inline]}, "".join(token.content for token in inline)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("<img src=x>", "[a](b) ![a](b)", "[a]: b", "*a* **b** _c_ __d__", "`a` ~~b~~", "&amp; \\* a|b"),
+        *("# a", "> a", "- a", "* a", "---", "1. a", "```"),
+    ],
+)
+def test_markdown_shows_text_literally(text: str) -> None:
+    assert render_markdown(escape_markdown(text)) == ({"paragraph_open", "inline", "text", "paragraph_close"}, text)
+
+
+def test_markdown_source_stays_readable() -> None:
+    assert escape_markdown(text := "-1.5 [1, 2] train_loss <= 0.5 *") == text
+
+
+@pytest.mark.usefixtures("no_plots")
+def test_names_are_not_formulas_or_markup(tmp_path: Path) -> None:
+    arms = '[[compare]]\nname = "=1+1"\nconsistency = "bsp"\n[[compare]]\nname = "<b>*x*</b>"\nconsistency = "async"\n'
+    toml = 'description = "[a](b)"\n' + re.sub(r"\[grid\]\n.*\n", "", TOML) + arms
+    folder = report(tmp_path, toml, typical_run)
+    assert [row["arm"] for row in read_csv(folder / "summary.csv")] == ["'=1+1", "<b>*x*</b>"]
+    elements, text = render_markdown((folder / "report.md").read_text())
+    assert "<b>*x*</b>" in text and "[a](b)" in text and not elements & {"html_inline", "em_open", "link_open"}
