@@ -52,8 +52,7 @@ class DatasetsMixin(TrainingMixin):
             data, is_first_attempt = datasets[name], True
             while data.assignment is None or is_first_attempt:  # a rejoin makes it start over
                 is_first_attempt = False
-                if self._worker.session.outdated:
-                    self._run_idle_clock(math.inf)
+                self._finish_round_after_rejoin()
                 if not data.open(spec, derived_cursor):
                     return None
                 while data.assignment and self.clock < data.assignment.begin_clock and not self.should_stop:
@@ -65,6 +64,14 @@ class DatasetsMixin(TrainingMixin):
                 for state_name in self._states:
                     restorer.on_register(state_name)
             return data
+
+    def _finish_round_after_rejoin(self) -> None:
+        """Idle until the model is refreshed, and up to an exchange, for which peers keep their exact state."""
+        session = self._worker.session
+        if session.discards_until and session.outdated:
+            self._run_idle_clock(math.inf)
+        while session.discards_until and session.clock % session.cadence.stretch:
+            self._run_idle_clock(math.inf)
 
     def _first_epoch(self, name: str) -> int:
         """Return the earliest epoch of a dataset that this process may have to pass through."""

@@ -15,7 +15,7 @@ from ps.errors import ConfigError
 from ps.experiments.cells import Cell, untuned_cells
 from ps.experiments.config_file import Experiment
 from ps.experiments.simulate_cell import build_network
-from ps.experiments.tables import ReportTable
+from ps.experiments.tables import ReportTable, escape_csv
 from ps.predict.profile import CompressionOptions, Measured
 from ps.sim.network import Network
 from ps.sim.scale import Outcome, keyspace_of, simulate
@@ -142,6 +142,8 @@ def write_csv(found: Sequence[Prediction], path: Path) -> None:
         with path.open("w", newline="") as file:
             rows = csv.writer(file)
             rows.writerow(names)
-            rows.writerows([getattr(prediction, name) for name in names] for prediction in found)
+            for prediction in found:
+                values = (getattr(prediction, name) for name in names)
+                rows.writerow(escape_csv(value) if isinstance(value, str) else value for value in values)
     except OSError as error:
         raise ConfigError(f"{path} cannot be written: {error.strerror or error}") from None

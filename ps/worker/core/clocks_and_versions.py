@@ -201,7 +201,7 @@ class WorkerProgress:
             self.already_applied[slice_id, self.clock] -= 1
         return repeated
 
-    def adopt_join_replies(self) -> None:
+    def _adopt_join_replies(self) -> None:
         """After a rejoin, continue the shards' sequence numbers, and forget what was pulled before."""
         count = len(self.shard_S)
         self._received_S = [0] * count

@@ -151,7 +151,6 @@ class Rejoiner:
     def _resume(self, pushes: list[PushEntry], pulls: list[PullEntry]) -> None:
         worker, session, arrays = self._worker, self._session, self._worker.arrays
         datasets = [data for data in self._datasets.values() if data.spec is not None]
-        session.adopt_join_replies()
         if any(not data.is_finished for data in datasets):  # until the loop has reopened its dataset
             session.discards_until = session.clock + STEP_CLOCKS_MAX
         if datasets or session.cadence.carries == "delta":
