@@ -14,6 +14,7 @@ from ps.compression.base import Memory
 from ps.compression.factors import Factors
 from ps.compression.slice_codecs import FACTORS, RAW, Frame
 from ps.messages import PullReply, PushResults, PushStatus, TickAck
+from ps.optim.add import Add
 from ps.optim.base import Step
 from ps.tables.worker_table_api import Rows
 from ps.testing.invariants import InvariantChecker, ObservedPush
@@ -246,7 +247,8 @@ class WorkerModel:
     def _memory(self, slice_id: int) -> Memory:
         """Return a slice's expected codec state, with the residual rescaled to the current learning rate."""
         item = self.worker.keyspace.slices[slice_id]
-        codec, rate = self.codecs.push_codec(item), self.session.lr * self.session.rate
+        codec = self.codecs.push_codec(item)
+        rate = 0.0 if isinstance(self.worker.optimizer, Add) else self.session.lr * self.session.rate  # `add` has none
         if slice_id not in self.memory:
             if codec is None:
                 residual = np.zeros(item.size, item.dtype) if self.codecs.has_error_feedback(item) else None
