@@ -17,7 +17,7 @@ from enum import Enum, auto
 from ps.transport.tcp_counters import TcpCounters
 
 WATCH_INTERVAL_S = 0.2
-SILENCE_S = 0.9  # before each step; at least two round trips
+SILENCE_S = 0.7  # before each step; at least two round trips
 PROBE_S = 1.9  # an unanswered probe is replaced, because it too suffers from TCP's backoff
 PROBE_ROUND_TRIPS = 8  # but not before this many round trips; an encrypted handshake and a ping take five
 BUSY_PROBE_S = 30.0  # or this long, if the server's host has responded and only its process is busy
