@@ -16,7 +16,8 @@ from ps import wire
 from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace, Options, Parameter, empty_map, place_slices
-from ps.messages import Leave, LeaveDone, Pull, PullReply, Push, PushResults, PushStatusRequest, Tick, TickAck
+from ps.messages import Leave, LeaveDone, Pull, PullReply, Push, PushResults, PushStatusRequest, Tick, TickAck, Waiting
+from ps.messages.data_plane import PullStatus, PullStatusRequest
 from ps.server.core.log_records import Record
 from ps.sim.event_queue import Timeline
 from ps.sim.network import Network, Wires
@@ -32,6 +33,9 @@ SHAPES: dict[type[Any], Callable[[Any], Shape]] = {  # the properties that deter
     Pull: lambda m: (Pull, m.worker.bit_length(), m.clock.bit_length(), len(m.slice_E), len(m.mark_K)),
     Leave: lambda m: (Leave, m.worker.bit_length()),
     PushStatusRequest: lambda m: (PushStatusRequest, m.worker.bit_length(), len(m.slice_E)),
+    PullStatusRequest: lambda m: (PullStatusRequest, m.worker.bit_length()),
+    PullStatus: lambda m: (PullStatus, m.parked.bit_length()),
+    Waiting: lambda m: (Waiting, m.slice.bit_length(), m.worker.bit_length(), m.clock.bit_length()),
     PushResults: lambda m: (PushResults, len(m.slice_E)),
     TickAck: lambda m: (TickAck, m.clock.bit_length()),
     PullReply: lambda m: (PullReply, len(m.slice_E)),

@@ -77,7 +77,9 @@ def test_message_round_trips(cls: type[Any], data: st.DataObject) -> None:
 def test_every_message_class_has_unique_code() -> None:
     """Specs, terms and push statuses are nested in other messages, so they have no code."""
     modules = messages, messages.data_progress, messages.final_checkpoint, messages.state_transfer, version_pulls
-    classes = {cls for module in modules for _, cls in inspect.getmembers(module, inspect.isclass)}
+    classes = {
+        cls for module in (*modules, messages.data_plane) for _, cls in inspect.getmembers(module, inspect.isclass)
+    }
     exported = {cls for cls in classes if cls.__module__.startswith("ps.messages.")} - {
         messages.Spec,
         messages.RecordedSpec,
