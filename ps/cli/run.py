@@ -57,7 +57,7 @@ CONFIG_HELP = {
     "speeds:of=1/1/2/4.",
     "timeout_s": "Timeout in seconds for an unresponsive server or controller. A longer wait for a live worker logs "
     "its rank.",
-    "resend_s": "Seconds before an unanswered message is resent. Further retries back off exponentially.",
+    "resend_s": "Seconds before an unanswered message is queried, and resent if lost. Backs off exponentially.",
     "lease_s": "Seconds without progress after which a worker is declared lost.",
     "restart_s": "With --on-worker-loss wait, seconds that a lost worker has to return before the job fails.",
     "inflight_clocks": "Maximum number of clocks for which a worker may have unacknowledged pushes.",

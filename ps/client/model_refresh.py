@@ -10,6 +10,7 @@ from typing import Protocol
 from ps.client.push_pull_tick import TrainingMixin
 from ps.errors import DeadlineError
 from ps.types import Array
+from ps.worker.io.deadlines import IdleTimeout
 from ps.worker.runtime import Worker
 
 log = logging.getLogger("ps")
@@ -76,7 +77,9 @@ class RefreshMixin(TrainingMixin):
             if not (names := [name for name in candidates if self._refreshed_at.get(name) != self.clock]):
                 continue
             try:
-                values = worker.pull_final(names, timeout_s if timeout_s < math.inf else self.config.timeout_s)
+                values = worker.pull_final(
+                    names, timeout_s if timeout_s < math.inf else IdleTimeout(self.config.timeout_s)
+                )
             except DeadlineError as error:
                 log.warning("worker %d: The model may differ from the servers' final one. %s", self.rank, error)
                 return

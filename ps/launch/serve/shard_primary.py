@@ -19,6 +19,7 @@ from ps.config import RunConfig
 from ps.control.controller_connection import JobEndedError, ServerNotNeededError
 from ps.control.handshake import Hello, LinkEnd
 from ps.errors import DeadlineError, Error, OutboxFull, StoppedError
+from ps.launch.advertise import advertised_endpoint
 from ps.launch.process.server_stop_signals import SignalWatcher
 from ps.launch.serve.shard_follower import run_follower
 from ps.messages import Probe
@@ -74,9 +75,8 @@ def _serve_once(
 ) -> LinkEnd | None:
     driver = ClusterDriver(PeerId("server"), key_of_environment())
     try:
-        endpoint = driver.transport.listen(listen if "://" in listen else f"tcp://{listen}")
-        if advertise:
-            endpoint = f"tcp://{advertise}:{endpoint.rpartition(':')[2]}"
+        bound = driver.transport.listen(listen if "://" in listen else f"tcp://{listen}")
+        endpoint = advertised_endpoint(advertise, bound)
         hello = Hello("server", data_address=endpoint, shard=int_from_env("PS_SHARD", -1))
         address, hello, _ = join_args_from_env(hello)
         welcome = driver.join(address, hello, join_s)

@@ -1,7 +1,7 @@
 """Deadlines for a worker's blocking calls.
 
 An explicit timeout is absolute. Without one, time counts from the last progress of a transfer, and a call keeps waiting
-for live workers and periodically logs which one blocks it. It fails if a peer is unresponsive or the controller detects
+for live workers and periodically logs which one blocks it. It fails if a peer is unresponsive outside a network outage, or the controller detects
 a deadlock.
 """
 
@@ -95,7 +95,8 @@ class WaitDeadline:
         )
         is_answered = blocker == self._worker.rank or self._worker.status_replies > self._replies_at_warning
         is_outage = self._outages is not None and self._outages.is_outage(now - self._first_timeout_s)
-        if self._is_explicit or not (is_outage or (blocker != NO_WORKER and is_answered)) or now >= self._hard_deadline:
+        waits_for_worker = not self._is_explicit and blocker != NO_WORKER and is_answered
+        if not (waits_for_worker or (is_outage and self._follows_progress)) or now >= self._hard_deadline:
             hint = "" if self._is_explicit else ". To wait longer, increase timeout_s (--timeout-s)."
             raise DeadlineError(f"Timed out after {waited_s:.4g} s: {description}{hint}")
         log.warning("Worker %d is still waiting after %.0f s: %s", self._worker.rank, waited_s, description)

@@ -20,6 +20,7 @@ from ps.worker.encoding.encoder import EncodedFrame
 from ps.worker.encoding.factor_choice import SchemeSelector
 from ps.worker.encoding.shared_slice_pushes import PartialGradient, PendingBundle, select_pushed_members
 from ps.worker.encoding.table_bucket_routing import NO_ROWS, PushedRows
+from ps.worker.io.deadlines import IdleTimeout
 from ps.worker.io.event_loop import EventLoop
 from ps.worker.io.payload_transfer import GradientSource
 from ps.worker.ops.checkpoint import WorkerCheckpointer
@@ -235,7 +236,7 @@ class Pusher:
         """
         if slice_ids is None and self._worker.has_overrides:
             self._checkpointer.await_release()
-            self._overrides.send(self._worker.config.timeout_s)
+            self._overrides.send(IdleTimeout(self._worker.config.timeout_s))
         if not self._pending_bundles:
             return
         chosen = (
