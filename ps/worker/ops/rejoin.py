@@ -48,7 +48,7 @@ class Rejoiner:
         self.obstacle = "its connections to other workers" if worker.config.workers_meet else ""
         self.may_restart = True
         self._is_rejoining = False
-        self._enrolled: EnrollReply | None = None
+        self._enrolled: list[EnrollReply] = []
         worker.features.enable(FeatureHooks({Dropped: self._on_dropped, EnrollReply: self._on_enrolled}))
         worker.on_fenced = self._recover
 
@@ -59,7 +59,8 @@ class Rejoiner:
 
     def _on_enrolled(self, sender: PeerId, body: EnrollReply, buffers: Sequence[Array]) -> None:
         if self._is_rejoining:
-            self._enrolled, self._worker.incarnation, self._worker.is_dropped = body, body.incarnation, False
+            self._enrolled.append(body)
+            self._worker.incarnation, self._worker.is_dropped = body.incarnation, False
 
     def _recover(self) -> None:
         """Rejoin if the job has dropped this worker in an outage. Otherwise raise PeerError."""
@@ -111,12 +112,12 @@ class Rejoiner:
             raise PeerError(f"{reason} Restart it, or run with --on-worker-loss wait.")
         for callback in self.before_rejoin:
             callback()
-        self._enrolled = None
+        self._enrolled.clear()
         worker.post(CONTROLLER, Enroll(WorkerId(worker.rank), False, worker.incarnation))
-        self._wait(lambda: self._enrolled is not None, lambda: "rejoining: the controller has not replied")
-        assert self._enrolled is not None
-        worker.barriers = worker.barrier_opened = self._enrolled.barriers
-        worker.epoch_ended, session.incarnation = self._enrolled.epochs - 1, worker.incarnation
+        self._wait(lambda: bool(self._enrolled), lambda: "rejoining: the controller has not replied")
+        enrolled = self._enrolled.pop()
+        worker.barriers = worker.barrier_opened = enrolled.barriers
+        worker.epoch_ended, session.incarnation = enrolled.epochs - 1, worker.incarnation
         worker.perform(session.join(worker.driver.now()))
         self._wait(lambda: session.is_joined, worker.stalls.describe_silent_shards)
 
