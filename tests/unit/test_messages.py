@@ -78,7 +78,9 @@ def test_every_message_class_has_unique_code() -> None:
     """Specs, terms and push statuses are nested in other messages, so they have no code."""
     modules = messages, messages.data_progress, messages.final_checkpoint, messages.state_transfer, version_pulls
     classes = {
-        cls for module in (*modules, messages.data_plane) for _, cls in inspect.getmembers(module, inspect.isclass)
+        cls
+        for module in (*modules, messages.data_plane, messages.outage)
+        for _, cls in inspect.getmembers(module, inspect.isclass)
     }
     exported = {cls for cls in classes if cls.__module__.startswith("ps.messages.")} - {
         messages.Spec,
@@ -112,7 +114,7 @@ def test_message_codes_are_stable() -> None:
         "78:AssignFollower 79:SyncRequest 80:ReplicationEntry 81:ReplicationAck 82:P2PMessage 83:P2PAck "
         "84:PeerStarted 85:PeerEnded 86:PeerStatusRequest 87:BlockedOnReceive "
         "90:Holding 91:WorkerHeld 92:CutTaken 93:HoldReleased 94:OptimizerChange "
-        "95:ExitState 96:FinalCutTaken 97:WriteProgress "
+        "95:ExitState 96:FinalCutTaken 97:WriteProgress 98:Dropped "
         "100:WorkRequest 101:WorkItem "
         "102:WorkResult 103:MinimizeResult 104:CombineVectors 105:DotProducts 106:PointRequest 107:PointReply "
         "108:WorkGradients 109:GradientsAck 110:PeerFactors 111:OpenDataset 112:DataAssignment 113:RevokeData "

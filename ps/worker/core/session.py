@@ -480,7 +480,8 @@ class Session(PullTracker):
             self.already_applied.update(zip(welcome.ahead_slice_P, welcome.ahead_clock_P, strict=True))
         if not self.is_joined:
             return []
-        self._adopt_join_replies()
+        if self.shard_S:  # only a worker that rejoins has slices already
+            self._adopt_join_replies()
         stretch = self.cadence.stretch
         if not (self.by_version or any(reply.joined for reply in self.join_replies.values())):
             return self._resume(now)
