@@ -508,7 +508,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "read_file": "read_config_file",
         "unknown_key": "format_unknown_key",
     },
-    "ps.launch.controller": {"Daemon": "StandaloneController"},
+    "ps.launch.controller": {"Daemon": "ps.launch.job.standalone:StandaloneJob"},
     "ps.launch.dashboard.final_scrape": {
         "EVERY_S": "SCRAPE_INTERVAL_S",
         "HEADER": "SCRAPE_HEADER",
@@ -686,13 +686,13 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "ps.launch.process.supervisor": {"CATCH": "STOP_SIGNALS", "Exit": "ProcessExit"},
     "ps.launch.run": {
-        "Control": "LauncherController",
-        "NAMED": "BANNER_OPTIONS",
+        "Control": "ps.launch.job.metrics_polling:MonitoredController",
+        "NAMED": "ps.launch.job.run_report:BANNER_OPTIONS",
         "PEERS": "ps.launch.job.metrics_polling:PEERS_FILE",
-        "RELATIVE": "RELATIVE_IMPORT_ERROR",
-        "Run": "RunAttempt",
+        "RELATIVE": "ps.launch.job.run_report:RELATIVE_IMPORT_ERROR",
+        "Run": "ps.launch.job.managed:ManagedJob",
         "SERVER": "SERVER_COMMAND",
-        "used": "resource_usage",
+        "used": "ps.launch.job.run_report:resource_usage",
     },
     "ps.launch.save": {
         "FINISH_S": "FINISH_CLOCK_S",

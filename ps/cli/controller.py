@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import sys
-from pathlib import Path
 from typing import Any
 
 import typer
@@ -20,16 +19,12 @@ from ps.cli.flags import (
     validate_http,
 )
 from ps.cli.help_sections import SectionedCommand
-from ps.cli.run import config_options, stop_rule_options
-from ps.config import RunConfig
+from ps.cli.run import config_options, evaluator_option, restarts_option, stop_rule_options
 from ps.control.addresses import check_exposure
-from ps.controller.resume import resolve_resume
-from ps.controller.rpc.wal import WriteAheadLog
-from ps.errors import ConfigError
 from ps.launch.config_file import ControllerFile
-from ps.launch.controller import ControllerOptions, JobAbandoned, run_controller
-from ps.launch.options import LOG_DIR, locate_errors, parse_stop_rules, validate_config
-from ps.launch.save import check_output_path
+from ps.launch.controller import Attempt, run_controller
+from ps.launch.job.restarts import select_start
+from ps.launch.options import LOG_DIR, ControllerOptions, locate_errors, parse_stop_rules, validate_job
 from ps.launch.sinks import DEFAULT_SINKS, create_sinks
 from ps.transport.key import key_in
 
@@ -72,6 +67,11 @@ def options() -> list[inspect.Parameter]:
         *config_options(),
         *stop_rule_options(),
         text_option("save", "FILE", "Save the final parameters to this safetensors file."),
+        evaluator_option(),
+        restarts_option(
+            "How often to restart the job from its checkpoint after a server crash, with servers and workers that you "
+            "start again."
+        ),
         text_option("state", "FILE", "Write-ahead log from which a restarted controller resumes the running job."),
         http_option("Serve the dashboard and Prometheus metrics at this address"),
         text_option("log_dir", "DIR", f"Directory in which to create the job's log directory. [default: {LOG_DIR}]"),
@@ -84,45 +84,24 @@ def options() -> list[inspect.Parameter]:
 def controller(**flags: Any) -> int:
     """Validate the options, run the controller and return its exit code."""
     options, locations = merge_config_file(flags, ControllerFile)
-    output_paths = {name: options.pop(name) for name in ("save", "log_dir") if name in options}
-    state = options.pop("state", None)
+    own = {name: options.pop(name) for name in ("save", "log_dir", "evaluator", "max_restarts") if name in options}
+    state, log_to = options.pop("state", None), options.pop("log_to", DEFAULT_SINKS)
     stop_specs = [options.pop(name, None) for name in ("stop_after", "stop_when", "patience")]
-    log_to = options.pop("log_to", DEFAULT_SINKS)
     with locate_errors(locations):
-        sinks = create_sinks(log_to)
         key = key_in(options.pop("key", None))
         http = validate_http(options.pop("http", None), flags["insecure"], key)
-        config, rules = validate_config(options, ranges=True), parse_stop_rules(*stop_specs)
-        if output_paths.get("save") is not None:
-            check_output_path(output_paths["save"])
+        requested = validate_job(options, own.get("save"), own.get("evaluator"), own.get("max_restarts"))
     check_exposure("--host", flags["host"], flags.pop("insecure"), key)
-    while True:
-        resolved, log = _open_job(config, state)
-        try:
-            return run_controller(
-                resolved, rules, sinks, ControllerOptions(**flags, **output_paths, key=key, http=http, state=log)
-            )
-        except JobAbandoned as error:
-            print(f"psctl controller: {error} Starting the job again.", file=sys.stderr)
-            sinks, rules = create_sinks(log_to), parse_stop_rules(*stop_specs)
 
+    def open_attempt(resume: str | None) -> Attempt:
+        with locate_errors(locations):
+            rules, sinks = parse_stop_rules(*stop_specs), create_sinks(log_to)
+        config, log, notices = select_start(requested, state, resume, may_recover=True)
+        for line in notices:
+            print(f"psctl controller: {line}", file=sys.stderr)
+        return config, rules, sinks, ControllerOptions(**flags, **own, key=key, http=http, state=log)
 
-def _open_job(config: RunConfig, state: str | None) -> tuple[RunConfig, WriteAheadLog | None]:
-    """Select the job to continue, from the state file or else a checkpoint, and print the choice."""
-    log = None if state is None else WriteAheadLog(Path(state), config)
-    if log is None or log.is_new:
-        try:
-            config, notices = resolve_resume(config)
-        except OSError as error:
-            raise ConfigError(f"--checkpoint-dir: Cannot read the checkpoints: {error}") from None
-    else:
-        config, notices = (
-            log.config,
-            [f"Resuming the job from {state}. Servers and workers reconnect automatically."],
-        )
-    for line in notices:
-        print(f"psctl controller: {line}", file=sys.stderr)
-    return config, log
+    return run_controller(*open_attempt(None), open_attempt)
 
 
 def add_to(app: typer.Typer) -> None:

@@ -25,6 +25,7 @@ from ps.config import FLAG_OPTIONS, RunConfig
 from ps.errors import ConfigError
 from ps.launch.config_file import RunFile, flag_names
 from ps.launch.engines.forwarded_variables import export_variables
+from ps.launch.job.restarts import ELASTIC_RESTARTS
 from ps.launch.options import LOG_DIR, RunOptions, locate_errors
 from ps.launch.run import run_cluster
 from ps.transport.key import key_in
@@ -141,25 +142,35 @@ def stop_rule_options() -> list[inspect.Parameter]:
     ]
 
 
+def evaluator_option() -> inspect.Parameter:
+    """Return the `--evaluator` flag."""
+    text = "Evaluation script to run during training as a read-only client. Workers never wait for it."
+    return text_option("evaluator", "FILE", text)
+
+
+def restarts_option(text: str) -> inspect.Parameter:
+    """Return the `--max-restarts` flag with the help text `text`."""
+    text += f" [default: 0, or with a range, {ELASTIC_RESTARTS} in a row without progress]"
+    return make_parameter("max_restarts", int | None, typer.Option(None, metavar="N", help=text, show_default=False))
+
+
 def run_options() -> list[inspect.Parameter]:
     """Return the launcher's own flags and the SCRIPT and ARGS arguments."""
-    evaluator = "Evaluation script to run during training as a read-only client. Workers never wait for it."
     env = "Set a variable for all servers and workers. Repeatable. Give only NAME to forward a secret from this shell."
     return [
         text_option("save", "FILE", "Save the final parameters to this safetensors file."),
         text_option("record", "DIR", "Record all server updates in this new directory for psctl replay."),
         *stop_rule_options(),
-        text_option("evaluator", "FILE", evaluator),
-        make_parameter(
-            "max_restarts",
-            int | None,
-            typer.Option(
-                None,
-                metavar="N",
-                help="Maximum restarts per crashed worker. Also limits how often the whole run restarts from a "
-                "checkpoint after a server crash. [default: 0]",
-                show_default=False,
-            ),
+        evaluator_option(),
+        restarts_option(
+            "Maximum restarts per crashed worker. Also limits how often the whole run restarts from a checkpoint after "
+            "a server crash."
+        ),
+        text_option(
+            "state",
+            "FILE",
+            "Record the running job in this file, which prevents a second launch. After a crash of the launcher, the "
+            "same command resumes from the newest checkpoint, whatever --resume says.",
         ),
         text_option("on", "ENGINE", "Launch on remote hosts through ssh, slurm, mpi, kubernetes, ray or spark."),
         text_option(

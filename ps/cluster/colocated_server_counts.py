@@ -47,7 +47,7 @@ def _parse_range(name: str, value: Any, ranges: bool, other_forms: str = "") -> 
     if ranges and is_range:
         return int(low), int(high)
     range_form = ", a range like 2:4" * ranges
-    remedy = "; ranges are for psctl controller" * bool(colon and not ranges)
+    remedy = "; ranges are for psctl run and psctl controller" * bool(colon and not ranges)
     raise ConfigError(f"{name}: expected a number >= 1{range_form}{other_forms}, got {value!r}{remedy}")
 
 

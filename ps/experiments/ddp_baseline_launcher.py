@@ -14,9 +14,9 @@ from typing import Any
 from ps.errors import ConfigError
 from ps.experiments.cells import Cell
 from ps.experiments.metrics_parquet import parse_log_row
+from ps.launch.job.run_report import resource_usage
 from ps.launch.options import ProcessPlacement, parse_stop_rules, threads_per_worker
 from ps.launch.process.supervisor import ProcessExit, Supervisor
-from ps.launch.run import resource_usage
 from ps.launch.stop_rules import RUN_RANK, MetricReport, RunProgress, StopRule
 
 TICK_S = 0.1

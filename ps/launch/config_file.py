@@ -36,20 +36,19 @@ class _JobFile(RunConfig, frozen=True, extra="forbid"):
     log_to: str | None = None
     key: str | None = None
     http: str | None = None
+    state: str | None = None
+    evaluator: str | None = None
+    max_restarts: Annotated[int, Field(ge=0)] | None = None
 
 
 class ControllerFile(_JobFile, frozen=True, extra="forbid"):
     """Schema of a config file for `psctl controller`."""
-
-    state: str | None = None
 
 
 class RunFile(_JobFile, frozen=True, extra="forbid"):
     """Schema of a config file for `psctl run`. Paths are relative to the working directory, not to the file."""
 
     record: str | None = None
-    evaluator: str | None = None
-    max_restarts: Annotated[int, Field(ge=0)] = 0
     on: str | None = None
     hosts: str | None = None
     engine_args: str | None = None
@@ -118,7 +117,8 @@ def validate_entry(name: str, value: Any, schema: type[BaseModel]) -> str | None
         value = tuple(value)
     elif _has_table(value):
         return f"{name}: expected one value, {name} = ..., got a table; remove the table"
-    if name == "servers" and value == COLOCATED:
+    is_range = name in ("servers", "workers") and isinstance(value, str) and ":" in value  # validated with the job
+    if is_range or (name == "servers" and value == COLOCATED):
         return None
     try:
         schema.model_validate({field: value}, strict=True)  # TOML is typed, so reject "2" for a number

@@ -16,6 +16,7 @@ from ps.cluster.colocated_server_counts import is_colocated, resolve_counts
 from ps.config import ALIASES, FLAG_OPTIONS, RunConfig
 from ps.config.conflict_features import RECORDING, RESTART_AFTER_DROP
 from ps.config.conflicts import check_conflicts
+from ps.controller.rpc.wal import WriteAheadLog
 from ps.errors import ConfigError
 from ps.launch.config_file import STORED_NAMES, flag_names
 from ps.launch.job.system_metrics import METRICS_INTERVAL_S
@@ -71,7 +72,7 @@ class RunOptions:
     stop_when: str | None = None
     patience: str | None = None
     evaluator: str | None = None
-    max_restarts: int = 0  # per worker
+    max_restarts: int | None = None  # per worker, and of the whole job; see `RestartBudget`
     log_dir: str = LOG_DIR
     log_to: str = DEFAULT_SINKS
     quiet: bool = False
@@ -89,6 +90,7 @@ class RunOptions:
     place: Callable[[str], ProcessPlacement] = lambda name: ProcessPlacement()
     locations: Mapping[str, str] = field(default_factory=dict)  # "FILE:LINE" of options set in a config file
     module: bool = False  # run `script` as a module, like `python -m`
+    state: str | None = None  # path of the state file
 
     @property
     def is_colocated(self) -> bool:
@@ -135,27 +137,50 @@ class RunOptions:
     def _validate(self) -> tuple[RunConfig, list[StopRule]]:
         check_not_nested(os.environ)
         (check_module if self.module else check_script)("SCRIPT", self.script)
-        if self.evaluator is not None:
-            check_script("--evaluator", self.evaluator)
-        if self.max_restarts < 0:
-            raise ConfigError(f"--max-restarts: expected a number >= 0, got {self.max_restarts}")
-        if self.save is not None:
-            check_output_path(self.save)
-        config = dict(self.config)
-        if self.max_restarts and "on_worker_loss" not in config:
-            config["on_worker_loss"] = "wait"  # the other workers must wait for the restarted one
         rules = parse_stop_rules(self.stop_after, self.stop_when, self.patience)
         if not self.module:  # the working directory is always searched
             add_script_dir_to_path(self.script)
-        checked = validate_config(config)
+        checked = validate_job(self.config, self.save, self.evaluator, self.max_restarts)
         features = {
-            RESTART_AFTER_DROP: self.max_restarts > 0 and checked.on_worker_loss == "drop",
+            RESTART_AFTER_DROP: bool(self.max_restarts) and checked.on_worker_loss == "drop",
             RECORDING: self.record is not None,
         }
         check_conflicts(features, checked.settings())
         if self.on is None:
             check_capacity(checked)
         return checked, rules
+
+
+@dataclass(frozen=True)
+class ControllerOptions:
+    """Options of `psctl controller` that are not part of `RunConfig`."""
+
+    host: str = "127.0.0.1"
+    port: int = 0
+    save: str | None = None
+    log_dir: str = LOG_DIR
+    quiet: bool = False
+    key: Key | None = None
+    http: str | None = None  # HOST:PORT of the dashboard and metrics
+    state: WriteAheadLog | None = None  # write-ahead log for controller crash recovery
+    evaluator: str | None = None
+    max_restarts: int | None = None  # of the whole job; see `RestartBudget`
+
+
+def validate_job(
+    options: Mapping[str, Any], save: str | None, evaluator: str | None, max_restarts: int | None
+) -> RunConfig:
+    """Validate the options that every way of starting a job has. Raise ConfigError for an invalid one."""
+    if evaluator is not None:
+        check_script("--evaluator", evaluator)
+    if max_restarts is not None and max_restarts < 0:
+        raise ConfigError(f"--max-restarts: expected a number >= 0, got {max_restarts}")
+    if save is not None:
+        check_output_path(save)
+    config = validate_config(dict(options), ranges=True)
+    if max_restarts and not config.workers_max and "on_worker_loss" not in options:
+        return validate_config({**options, "on_worker_loss": "wait"}, ranges=True)  # for the restarted worker
+    return config
 
 
 def parse_stop_rules(after: str | None, when: str | None, patience_spec: str | None) -> list[StopRule]:

@@ -87,7 +87,7 @@ def check_psctl(words: list[str]) -> None:
     config = {name: params[name] for name in FLAG_OPTIONS if params.get(name) is not None}
     if words[0] == "recommend":
         del config["servers"]  # a list of candidates
-    validate_config(config, ranges=words[0] == "controller")
+    validate_config(config, ranges=True)
     parse_stop_rules(*(params.get(name) for name in ("stop_after", "stop_when", "patience")))
     sinks = (params.get("log_to") or "jsonl").split(",")
     assert set(sinks) <= set(SINKS), f"--log-to: expected some of {', '.join(SINKS)}, got {sinks}"

@@ -123,6 +123,9 @@ class FakeControl:
             self.calls.append(f"stop {reason} {failed}")
             self._stop(reason, failed)
 
+    def interrupt(self, reason: str) -> None:
+        self.stop(reason)
+
     def release(self) -> None:
         with self._lock:
             self.calls.append("release")

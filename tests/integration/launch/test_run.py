@@ -371,7 +371,7 @@ def test_save_survives_first_signal_and_second_leaves_no_file(
     """The signals arrive after training, while the file is partly written."""
     target = launch.folder / "model.safetensors"
     command = [sys.executable, "-S", "-c", SAVE_SCRIPT, str(target), *(str(int(number)) for number in numbers)]
-    monkeypatch.setattr("ps.launch.run.save_command", lambda _: command)
+    monkeypatch.setattr("ps.launch.job.lifecycle.save_command", lambda _: command)
     assert launch('send("clock", 1); send("done")', save=str(target)) == 128 + numbers[0]
     saved = len(numbers) == 1
     assert [path.name for path in launch.folder.iterdir() if "model" in path.name] == [target.name] * saved

@@ -83,7 +83,7 @@ def test_controller_flags_override_file(
     )
     assert psctl(capsys, "controller", "--config", str(path), "--servers", "2", "--port", "0")[0] == 0
     options = ControllerOptions("127.0.0.1", 0, save="m.st", log_dir="x", quiet=False)
-    ((config, rules, sinks, received),) = calls
+    ((config, rules, sinks, received, _),) = calls
     assert (config, rules, received) == (RunConfig(servers=2, workers=4), [StopAfter(5, "clocks")], options)
     assert list(sinks) == ["jsonl", "tensorboard"]
 

@@ -32,7 +32,7 @@ def test_colocated_works_as_flag_toml_key_keyword_and_variable(tmp_path: Path, m
 
 
 def test_unknown_server_value_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(ConfigError, match=r"^--servers: expected a number >= 1, or colocated, got 'collocated'$"):
+    with pytest.raises(ConfigError, match=r"^--servers: expected a number >= 1, a range like 2:4, or colocated, got "):
         RunOptions(__file__, config={"servers": "collocated"}).check()
     monkeypatch.setenv("PS_SERVERS", "beside")
     with pytest.raises(ConfigError, match="PS_SERVERS: servers: expected a number >= 1, or colocated, got 'beside'"):
@@ -47,5 +47,5 @@ def test_ranges_are_accepted_only_for_elastic_clusters() -> None:
     for wrong in ("4:2", "2:", "0:3", "a:b"):
         with pytest.raises(ConfigError, match=f"workers: expected a number >= 1, a range like 2:4, got '{wrong}'"):
             resolve_counts({"workers": wrong}, ranges=True)
-    with pytest.raises(ConfigError, match="got '2:4'; ranges are for psctl controller"):
-        RunOptions(__file__, config={"servers": "2:4"}).check()
+    with pytest.raises(ConfigError, match="got '2:4'; ranges are for psctl run and psctl controller"):
+        resolve_counts({"servers": "2:4"})

@@ -33,6 +33,7 @@ def test_schemas_cover_all_run_options() -> None:
         "patience",
         "evaluator",
         "max_restarts",
+        "state",
         "log_dir",
         "log_to",
         "key",
@@ -45,7 +46,6 @@ def test_schemas_cover_all_run_options() -> None:
         "engine_args",
         "page",
     }
-    launcher_keys = launcher_keys - {"evaluator", "max_restarts"} | {"state"}
     assert set(ControllerFile.model_fields) == set(RunConfig.model_fields) | launcher_keys
 
 
@@ -90,9 +90,9 @@ def test_invalid_file_is_reported_with_location(tmp_path: Path, source: str | by
     assert str(raised.value).startswith(path + message) and "\n" not in str(raised.value)
 
 
-def test_controller_file_rejects_max_restarts(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"run.toml:1: max_restarts: expected .*, got an unknown key"):
-        read_config_file(write_config(tmp_path, "max_restarts = 1"), ControllerFile)
+def test_controller_file_rejects_record(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"run.toml:1: record: expected .*, got an unknown key"):
+        read_config_file(write_config(tmp_path, "record = 'x'"), ControllerFile)
 
 
 def test_unreadable_file_is_reported(tmp_path: Path) -> None:
