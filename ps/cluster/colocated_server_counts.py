@@ -34,8 +34,14 @@ def resolve_counts(options: Mapping[str, Any], ranges: bool = False) -> dict[str
     if servers == COLOCATED:
         return {**resolved, "servers": resolved.get("workers", 1)}
     if (machines := _parse_range("servers", servers, ranges, f", or {COLOCATED}")) is not None:
-        resolved |= {"servers": shards_for(*machines), "server_machines": machines[0]}
+        is_replicated = str(options.get("replicas", 1)).strip() != "1"  # its copies are already many units to balance
+        resolved |= {"servers": machines[1] if is_replicated else shards_for(*machines), "server_machines": machines[0]}
     return resolved
+
+
+def server_hosts_max(options: Mapping[str, Any]) -> int:
+    """Return the top of the server range in validated run options, or 0 if they have none."""
+    return int(str(options.get("servers")).partition(":")[2] or 0)
 
 
 def _parse_range(name: str, value: Any, ranges: bool, other_forms: str = "") -> tuple[int, int] | None:

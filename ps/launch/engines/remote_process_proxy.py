@@ -22,8 +22,10 @@ from types import FrameType
 SEPARATOR = "---"
 # Markers that `remote_exec` writes to stderr. Other stderr output comes from the backend and is normally hidden.
 START_MARKER, EXIT_MARKER = "ps: the program begins", "ps: the program is over"
+DISCONNECTED_MARKER = "ps: the connection to the host ended"  # last line of output if the program's fate is unknown
 CONNECTION_LOST_CODE = 255  # exit code of ssh after a connection failure
 ATTEMPTS = 5
+ATTEMPTS_VARIABLE = "PS_CONNECT_ATTEMPTS"  # overrides ATTEMPTS
 FATAL_SIGNALS = {
     signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGILL, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE,
     signal.SIGKILL, signal.SIGSEGV, signal.SIGPIPE, signal.SIGTERM,
@@ -44,16 +46,19 @@ def main(argv: list[str]) -> int:
     if path := env.pop(KEY, None):
         with open(path) as file:
             key = file.read()
+    attempts = int(env.pop(ATTEMPTS_VARIABLE, ATTEMPTS))
     request = json.dumps(
         {"command": argv[separator + 1 :], "env": env, "folder": os.getcwd(), "key": key, "python": sys.executable}
     )
-    for attempt in range(ATTEMPTS):
+    for attempt in range(1, attempts + 1):
         code, stderr_tail = run(argv[:separator], request)
-        if code != CONNECTION_LOST_CODE or any(START_MARKER in line for line in stderr_tail):
+        if code != CONNECTION_LOST_CODE or attempt == attempts or any(START_MARKER in line for line in stderr_tail):
             break
-        time.sleep(random.uniform(0.5, 1.5) * 2**attempt)  # sshd drops connections during bursts
+        time.sleep(random.uniform(0.25, 0.75) * 2**attempt)  # sshd drops connections during bursts
     if not any(EXIT_MARKER in line for line in stderr_tail):
-        sys.stderr.writelines(line for line in stderr_tail if START_MARKER not in line)
+        sys.stderr.writelines(f"{line.rstrip()}\n" for line in stderr_tail if START_MARKER not in line)
+        if code:
+            print(DISCONNECTED_MARKER, file=sys.stderr, flush=True)
     return code
 
 

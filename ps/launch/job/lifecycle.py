@@ -71,7 +71,8 @@ class Job(ABC):
                 self.view.note(line)
             self.view, sinks = DashboardView(self.view, dashboard.state), {**sinks, "dashboard": dashboard.state}
         view = self.view
-        self.env = cluster_environment(os.environ, address, self.control.job, config.workers, self.plan.key)
+        workers = max(config.workers, config.workers_max)
+        self.env = cluster_environment(os.environ, address, self.control.job, workers, self.plan.key)
         self.log_dir = make_log_dir(self.options.log_dir, name, view.note)
         fanout, metrics = SinkFanout(sinks, view.note), SystemMetrics(self.metrics_interval_s)
         fanout.start(Started(name, self.log_dir, script, args, config.model_dump(mode="json"), time.time()))
@@ -153,7 +154,7 @@ class Job(ABC):
         """Whether the attempt failed in a way that a restart from the last checkpoint repairs."""
         failure = self.workers.failure
         culprit = self.monitor.status["culprit"] if failure is None else failure.culprit
-        return not self.supervisor.signals and culprit in map(server_peer, range(self.config.servers))
+        return not self.supervisor.signals and culprit in [*map(server_peer, range(self.config.servers))]
 
     def fail(self, failure: Failure) -> None:
         """Record a failure, unless an earlier one explains it."""
@@ -271,4 +272,4 @@ class Job(ABC):
             if len(self.supervisor.signals) > min(signals, 1):
                 self.supervisor.kill()
             for exit in self.supervisor.wait(self.grace_s):
-                self.exits[exit.name] = exit
+                self.on_exit(exit)

@@ -97,6 +97,10 @@ class JobMonitor:
         workers: list[dict[str, Any]] = self.status["workers"]
         return workers
 
+    def worker_state(self, rank: int) -> str:
+        """Return a worker's state at the last poll. One above the initial number is "lost" until it has joined."""
+        return next((str(worker["state"]) for worker in self.workers if worker["rank"] == rank), "lost")
+
     @property
     def clocks(self) -> list[int]:
         """The clock of each worker at the last poll."""

@@ -76,15 +76,13 @@ def report_run(job: Job, options: RunOptions, missed_faults: Sequence[str], rest
 
 def _blame_server(job: Job, failure: Failure | None) -> Failure | None:
     """Return `failure` with the exit of the server that caused it, or a new one if a server did not exit cleanly."""
-    unclean = {
-        server_peer(int(name.split()[1])): exit
-        for name, exit in job.exits.items()
-        if name.startswith("server") and not exited_cleanly(exit)
-    }
+    unclean = [exit for name, exit in job.exits.items() if name.startswith("server") and not exited_cleanly(exit)]
     if failure is None:
-        return next((Failure(f"{exit.name} did not shut down cleanly", exit) for exit in unclean.values()), None)
-    lost = next((exit for peer, exit in unclean.items() if peer == failure.culprit), None)
-    return replace(failure, exit=failure.exit or lost)  # the controller may have noticed the loss first
+        return next((Failure(f"{exit.name} did not shut down cleanly", exit) for exit in unclean), None)
+    if failure.exit is not None or failure.culprit not in [*map(server_peer, range(job.config.servers))]:
+        return failure
+    # The controller noticed the loss first. In a pool of servers, a process's number is not that of its shard.
+    return replace(failure, exit=min(reversed(unclean), key=lambda exit: exit.requested, default=None))
 
 
 def _describe_save(job: Job) -> str:

@@ -160,7 +160,7 @@ class StandaloneJob(Job):
         """Handle the exit of an agent's worker, or the loss of the agent."""
         self._has_begun = True
         self._exited_ranks.add(worker_exit.rank)
-        state = next(worker["state"] for worker in self.monitor.workers if worker["rank"] == worker_exit.rank)
+        state = self.monitor.worker_state(worker_exit.rank)
         if worker_exit.refused:
             self.fail(Failure(f"worker {worker_exit.rank}: {worker_exit.refused}"))
             self._refused_code = 2  # usage error

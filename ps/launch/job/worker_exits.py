@@ -49,6 +49,16 @@ class WorkerTracker:
     silent_since: dict[int, float] = field(default_factory=dict)  # lost rank with a live process -> time first noticed
     reported_lost: set[int] = field(default_factory=set)  # ranks whose loss has been reported
 
+    def on_start(self, rank: int) -> None:
+        """Give a new process time to join before its rank is reported as lost."""
+        self.silent_since[rank] = time.monotonic() + REJOIN_S
+
+    def forgive_silence(self, rank: int) -> None:
+        """Take back `report_loss` for a worker that is being replaced."""
+        if self.reported_lost == {rank} and self.loss is not None and self.loss.exit is None:
+            self.loss = None
+        self.reported_lost.discard(rank)
+
     def on_exit(self, rank: int, exit: ProcessExit) -> None:
         """Record a worker's exit for classification at the next poll."""
         self.exits[rank] = exit
@@ -81,7 +91,7 @@ class WorkerTracker:
         self.control.worker_lost(rank, reason)
         job_ended = self.monitor.outcome is not None
         if not job_ended and self.try_replace(rank, reason):
-            self.silent_since[rank] = time.monotonic() + REJOIN_S
+            self.on_start(rank)
             return
         failure = Failure(f"worker {rank}: {reason}", exit)
         if self.config.on_worker_loss == "wait":
@@ -93,8 +103,11 @@ class WorkerTracker:
             self.view.note(f"worker {rank}: {reason}; the others {others}")
 
     def final_failure(self) -> Failure | None:
-        """Return the failure to report for the job, or None on success. A dropped worker counts as a failure."""
-        if self.failure is None and self.loss is not None:
+        """Return the failure to report for the job, or None on success.
+
+        A dropped worker counts as a failure, unless the job has a worker range.
+        """
+        if self.failure is None and self.loss is not None and not self.config.workers_max:
             return Failure(f"{self.loss.reason}; the others have finished", self.loss.exit)
         return self.failure
 
@@ -110,7 +123,7 @@ class WorkerTracker:
     def _classify_exit(self, rank: int, now: float) -> None:
         """Classify an exited worker and fail the job or handle the loss as needed."""
         exit = self.exits[rank]
-        state = next(worker["state"] for worker in self.monitor.workers if worker["rank"] == rank)
+        state = self.monitor.worker_state(rank)
         if state == "done" and not self.monitor.final_checkpoint.is_finished():
             return  # the job is ending anyway, and its outcome may explain the exit code
         kind, reason = classify_exit(exit, state, self.monitor.outcome, now >= self.pending_exits[rank])

@@ -16,7 +16,8 @@ PROCESS_BYTES = 40 << 20  # private memory per process, excluding parameters
 
 def check_capacity(config: RunConfig) -> None:
     """Raise ConfigError if the run's processes cannot start within the timeout or fit in memory."""
-    count, cores, free = config.workers + config.servers, len(os.sched_getaffinity(0)), available_bytes()
+    workers = max(config.workers, config.workers_max)
+    count, cores, free = workers + config.servers, len(os.sched_getaffinity(0)), available_bytes()
     seconds = max(config.timeout_s, WAIT_S)
     if count * START_S / cores > seconds:
         limit = int(seconds * cores / START_S)
@@ -27,7 +28,7 @@ def check_capacity(config: RunConfig) -> None:
         reason += f"and {format_memory(free)} are free"
     else:
         return
-    flag = "--workers" if config.workers >= config.servers else "--servers"
+    flag = "--workers" if workers >= config.servers else "--servers"
     raise ConfigError(
         f"{flag}: expected at most {limit} processes on this machine, got {count}: {reason}; "
         "for larger clusters, use the single-process ps.LocalCluster(workers=..., seed=0) or psctl simulate"

@@ -79,6 +79,8 @@ class FakeControl:
     def handle_line(self, fields: list[str]) -> str:
         rank, command, rest = int(fields[0]), fields[1].strip(), fields[2].strip() if len(fields) > 2 else ""
         with self._lock:
+            while len(self.workers) <= rank:
+                self.workers.append({"rank": len(self.workers), "state": "expected", "clock": 0, "logged": {}})
             worker = self.workers[max(rank, 0)]
             if command == "stopped?":
                 failed = self.outcome is not None and self.outcome[1]

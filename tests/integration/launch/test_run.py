@@ -178,6 +178,30 @@ send("done")
     assert launch.log_rows[-1]["clocks"] == [1, 3] and launch.log_rows[-1]["restarts"] == {"1": 2}
 
 
+def test_worker_range_starts_its_maximum_and_restarts_while_a_worker_progresses(launch: Launcher) -> None:
+    script = """
+import pathlib, time
+life = pathlib.Path(sys.argv[1]) / f"lives-{rank}"
+with life.open("a") as file:
+    file.write("x")
+send("clock", len(life.read_text()))
+if rank == 1 and len(life.read_text()) < 6:
+    os.kill(os.getpid(), 9)
+while rank == 0 and send("states?").split()[1:] != ["done"]:
+    time.sleep(0.05)
+send("done")
+"""
+    assert launch(script, config={"workers": "1:2"}, args=(str(launch.folder),)) == 0, launch.err
+    assert launch.err.count("restart 1 of 3") == 5
+    assert launch.log_rows[-1]["clocks"] == [1, 6] and launch.log_rows[0]["config"]["on_worker_loss"] == "drop"
+
+
+def test_worker_range_fails_when_a_needed_worker_makes_no_progress(launch: Launcher) -> None:
+    script = 'send("clock", 0)\nif rank:\n    os.kill(os.getpid(), 9)\nsignal.pause()'
+    assert launch(script, config={"workers": "2:2"}) == 137
+    assert "restart 3 of 3" in launch.err and "it has no restarts left" in launch.err
+
+
 def test_run_fails_when_restarts_are_exhausted(launch: Launcher) -> None:
     script = 'print("life"); send("clock", 1); os.kill(os.getpid(), 9)'
     assert launch(script, workers=2, max_restarts=1) == 137

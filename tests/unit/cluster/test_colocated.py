@@ -43,6 +43,7 @@ def test_ranges_are_accepted_only_for_elastic_clusters() -> None:
     assert resolve_counts({"servers": "2:4", "workers": "2:6"}, ranges=True) == {
         "servers": 12, "server_machines": 2, "workers": 2, "workers_max": 6,
     }  # fmt: skip
+    assert resolve_counts({"servers": "2:4", "replicas": "2"}, ranges=True)["servers"] == 4
     assert [shards_for(1, 1), shards_for(1, 2), shards_for(3, 3), shards_for(5, 8)] == [1, 2, 3, 24]
     for wrong in ("4:2", "2:", "0:3", "a:b"):
         with pytest.raises(ConfigError, match=f"workers: expected a number >= 1, a range like 2:4, got '{wrong}'"):
