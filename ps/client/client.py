@@ -108,7 +108,7 @@ class Client(LbfgsMixin, RefreshMixin, ExitStateMixin, P2PMixin):
             send_request,
         )
         self._refresh(seconds)
-        worker.barriers = number
+        worker.barriers = max(number, worker.barriers)  # a rejoin may have skipped further ones
         worker.step_timer.begin(worker.driver.now())
 
     def stop(self, reason: str) -> None:
@@ -224,6 +224,7 @@ class Client(LbfgsMixin, RefreshMixin, ExitStateMixin, P2PMixin):
         """
         self._check_open("leases")
         leases = DatasetLeases(self._worker, self._run_idle_clock, data, examples, epochs, size)
+        self._worker.rejoiner.before_rejoin.append(leases.reset)
 
         def get() -> dict[str, Any]:
             return leases.state(with_open_rounds=self._step_point is not None)
@@ -306,7 +307,8 @@ class Client(LbfgsMixin, RefreshMixin, ExitStateMixin, P2PMixin):
             self._pending.end()
         text = error.encode(errors="replace")[-REASON_BYTES_MAX:].decode(errors="ignore")
         worker.reports.report(worker.driver.now(), force=True)
-        self._post(Done(WorkerId(self.rank), worker.incarnation, text, worker.is_leaving and not text))
+        is_joining = bool(text) and self._in_setup and worker.is_optional
+        self._post(Done(WorkerId(self.rank), worker.incarnation, text, worker.is_leaving or is_joining))
         worker.driver.close()
         worker.checkpointer.close()
         self.on_close()

@@ -25,6 +25,7 @@ import numpy as np
 from ps import wire
 from ps.client.client import Client
 from ps.client.reader import Reader
+from ps.cluster.restart_in_place import Restarter
 from ps.cluster.worker_sigterm import SigtermHandler
 from ps.control.addresses import find_listening_address, is_loopback, join_address, split_address
 from ps.control.controller_connection import ControlLink
@@ -60,12 +61,15 @@ MMAP_THRESHOLD_BYTES = 32 << 20  # glibc's largest mmap threshold; smaller buffe
 class ClusterDriver(TransportDriver):
     """The network driver of a cluster process. Controller messages use gRPC, and all others use ZeroMQ."""
 
+    has_network = True
+
     def __init__(self, address: PeerId, key: Key | None = None) -> None:
         self._endpoints: dict[PeerId, str] = {}
         self._key = key  # authenticates both data and control connections
         self.transport = ZmqTransport(address, b"", self._endpoints.get, key=key)
         self.disconnected = Event()  # set when the control connection is closed or lost
         self.end: LinkEnd | None = None  # how the control connection ended
+        self.restarter: Restarter | None = None  # set if `psctl` has started this process
         self.ended_at = 0.0  # time.monotonic()
         super().__init__(with_emulated_links(self.transport))
         sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_INTERVAL_S))
@@ -112,6 +116,10 @@ class ClusterDriver(TransportDriver):
             self.close()
             raise ConfigError(f"environment variable PS_PORT: {error}") from None
 
+    @property
+    def partitioned_at(self) -> float:
+        return self.link.outage.partitioned_at
+
     def empty(self, size: int, dtype: np.dtype[Any] | str) -> Array:
         return self.transport.empty(size, dtype)
 
@@ -145,6 +153,10 @@ class ClusterDriver(TransportDriver):
         else:
             super().send_nowait(to, message)
 
+    def restart_process(self, rank: int, reason: str) -> None:
+        if self.restarter is not None:
+            self.restarter.restart(rank, reason, self.close)
+
     def publish_metrics(self, metrics: Metrics) -> None:
         self.update_process_gauges(metrics)
         self.send_metrics(metrics.snapshot())
@@ -173,9 +185,8 @@ class ClusterDriver(TransportDriver):
         if not end.lost and self._hello.role != "server":  # workers and readers may not have received a Stop yet
             self._on_control_message(wire.encode(self.transport.job, Stop(end.reason[:1000], end.failed)))
         if end.lost:
-            until = " until it is back" if end.may_reconnect else ""
-            effect = "Training continues, but workers cannot join, register or pass a barrier"
-            log.warning("%s. %s%s.", end.reason.rstrip("."), effect, until)
+            effect = "Training continues, but workers cannot join, register or pass a barrier until it is back"
+            log.warning("%s. %s.", end.reason.rstrip("."), effect)
         self.transport.wake()
 
     def _on_reconnect(self) -> None:
@@ -249,6 +260,7 @@ def join_worker(key: str | None = None) -> Client:
     atexit.register(_close_at_exit, client, os.getpid())
     if os.environ.get(LEAVES_VARIABLE):
         sigterm.install()
+        driver.restarter = Restarter()
     return client
 
 

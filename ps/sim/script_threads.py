@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -29,7 +30,7 @@ def acquired_lock() -> threading.Lock:
 class Script:
     """A simulated process: a script's thread and its driver. `recv` and `spend` yield to the event loop."""
 
-    synchronous_writes = True
+    synchronous_writes, has_network, partitioned_at = True, False, -math.inf
     listen_address = ""
     empty = staticmethod(allocate_private)
 
@@ -95,6 +96,9 @@ class Script:
 
     def publish_metrics(self, metrics: Metrics) -> None:
         """Do nothing: in a simulation, metrics are read directly instead of being reported."""
+
+    def restart_process(self, rank: int, reason: str) -> None:
+        """Do nothing: the test decides whether to start another worker."""
 
     def spend(self, seconds: float) -> None:
         self._yield_until(self._timeline.now + seconds, wake_on_message=False)

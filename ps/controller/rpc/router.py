@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 import time
 import traceback
 from collections.abc import Callable, Sequence
@@ -14,20 +15,21 @@ from ps.config import RunConfig
 from ps.control.frames import (
     METRICS_BYTES_MAX,
     AckFrame,
+    ClosingFrame,
     HeartbeatFrame,
     Leaving,
     MessageFrame,
     MetricsJson,
     decode_peer_frame,
-    encode_peer_frame,
 )
-from ps.control.handshake import ControlWelcome, Goodbye, Hello, Refusal, check_hello, numerics_id
+from ps.control.handshake import Goodbye, Hello, Refusal, numerics_id
 from ps.control.resend_buffer import ACK_EVERY
 from ps.controller.build import build_controller
 from ps.controller.checkpoint_finalizer import BackgroundFinalizer
 from ps.controller.core.actions import ControlSend
 from ps.controller.core.controller import Controller
-from ps.controller.rpc.connection import ControlConnection, check_sender
+from ps.controller.rpc.admission import Admission
+from ps.controller.rpc.connection import SILENT_S, ControlConnection, check_sender
 from ps.controller.rpc.connection_table import ConnectionTable
 from ps.controller.rpc.memory_check import MemoryCheck
 from ps.controller.rpc.metric_queue import LoggedMetrics, MetricQueue
@@ -39,12 +41,13 @@ from ps.controller.rpc.wal import WriteAheadLog
 from ps.controller.status import job_status
 from ps.errors import FrameError
 from ps.messages import Committed, Enroll, EnrollReply, LogMetrics, ProgressReport, Register, Rejected, Stop
+from ps.messages.outage import KeepWaiting, ServerUnreachable
 from ps.messages.state_transfer import StateUpload
 from ps.types import CONTROLLER, PeerId, server_peer, worker_peer
 from ps.version import __version__
 
 # Periodic messages that supersede each other, so the write-ahead log omits them.
-UNLOGGED_MESSAGES = (ProgressReport, LogMetrics, Committed)
+UNLOGGED_MESSAGES = (ProgressReport, LogMetrics, Committed, ServerUnreachable)
 SHUTDOWN_GRACE_S = 2.0  # after a failure, time for the remaining peers to report their errors
 
 
@@ -54,9 +57,9 @@ def _is_unlogged(body: Any) -> bool:
 
 
 class Router:
-    """The handler of handshakes, message delivery and shutdown for all control connections of a job.
+    """The handler of message delivery and shutdown for all control connections of a job.
 
-    It delegates server roles to `Failover` and returning peers to `Reconnect`.
+    It delegates handshakes to `Admission`, server roles to `Failover` and returning peers to `Reconnect`.
 
     Args:
         hello_s: Timeout for a peer's Hello, and then again for all servers to connect.
@@ -82,14 +85,14 @@ class Router:
         self.logs = MetricQueue()
         self._memory_check = MemoryCheck(config)
         self._hold = hold
-        self._reader_count = 0
-        self._numerics_id = numerics_id() if log is None else log.numerics_id
+        if log is not None and log.numerics_id != numerics_id():  # that release placed the first request at once
+            self.core.registry.trusted_ranks = sys.maxsize
         self._recovery = Recovery(log)
         self.connections = ConnectionTable(job, config.servers, self._recovery)
         self._servers = ServerTable(config, self.core.replicas, self.connections.routes, config.server_lease_s)
         self._failover = Failover(self, self.connections, self._servers, self._recovery)
-        self._reconnect = Reconnect(self.connections, self._servers, self._recovery, self.on_closed)
-        self._newcomers: list[tuple[ControlConnection, Hello]] = []  # not admitted until a recovered server returns
+        self._reconnect = Reconnect(self.connections, self._servers, self._recovery, self)
+        self._admission = Admission(self, self._servers, self._failover, self._reconnect, self._recovery)
         self._is_abandoned = False
         self._metrics: dict[str, Any] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -100,12 +103,11 @@ class Router:
     def open(self) -> ControlConnection:
         """Register a new stream, which must send its Hello within `hello_s`."""
         connection = self.connections.add()
-        connection.set_deadline(self._recovery.call_later(self.hello_s, self._on_handshake_timeout, connection))
+        connection.set_deadline(self._recovery.call_later(self.hello_s, self._admission.on_timeout, connection))
         return connection
 
     def receive(self, connection: ControlConnection, raw: bytes) -> None:
         """Process one frame from a peer. Invalid frames are counted and ignored."""
-        connection.last_seen = time.monotonic()
         try:
             frame = decode_peer_frame(raw)
         except FrameError as error:
@@ -116,13 +118,17 @@ class Router:
             else:
                 self.rejected += 1
             return
+        connection.on_frame(time.monotonic(), isinstance(frame, AckFrame))
         match frame:
             case Hello() if connection.state == "new":
-                self._on_hello(connection, frame)
+                self._admission.on_hello(connection, frame)
             case HeartbeatFrame():
                 pass
             case AckFrame(number):
                 connection.resend_buffer.acknowledge(number)
+                self.connections.send(connection, AckFrame(connection.last_received))
+            case ClosingFrame():
+                connection.is_closing = True
             case MessageFrame(encoded, number) if connection.state == "joined":
                 self._on_messages(connection, encoded, number)
             case MetricsJson(text) if connection.state == "joined":
@@ -139,8 +145,17 @@ class Router:
         if connection.state == "over":
             self._servers.on_late_frame(connection)
 
+    def on_stream_end(self, connection: ControlConnection) -> None:
+        """Handle a stream that either side has closed. A member that has not announced it may reconnect."""
+        member = self.core.members.get(connection.rank)
+        has_left = connection.is_closing or connection.drain_deadline or (member is not None and member.state == "done")
+        if connection.state == "joined" and self.outcome is None and not has_left:
+            self._reconnect.await_peer(connection)
+        else:
+            self.on_closed(connection)
+
     def on_closed(self, connection: ControlConnection) -> None:
-        """Handle a stream that either side has closed."""
+        """Remove a connection for good."""
         peer_ids = self.connections.remove(connection)
         had_joined, connection.state = connection.state == "joined", "over"
         if self.outcome is None and had_joined:
@@ -176,9 +191,14 @@ class Router:
         with self._recovery.event("worker_lost", rank, reason):
             self.dispatch(lambda now: self.core.worker_lost(rank, reason, now))
 
+    def worker_absent(self, rank: int, reason: str) -> None:
+        """Continue without a worker that may return. See `Controller.worker_absent`."""
+        with self._recovery.event("worker_absent", rank, reason):
+            self.dispatch(lambda now: self.core.worker_absent(rank, reason, now))
+
     def server_lost(self, shard: int, reason: str) -> None:
         """Fail the job because a server has died."""
-        if self._is_held:  # training succeeded, but its weights can no longer be saved
+        if self.is_held:  # training succeeded, but its weights can no longer be saved
             self.core.context.stopped = Stop(f"server {shard} was lost ({reason}) before the weights were saved", True)
             self.core.context.culprit = server_peer(shard)
         elif self.outcome is None and self.core.stopped is not None:
@@ -248,7 +268,7 @@ class Router:
                 if connection.hello
             ],
             "given_up_names": [connection.hello.process for connection in self._servers.evicted if connection.hello],
-            "events": [*self._failover.events, *filter(None, [self._recovery.error])],
+            "events": [*self._failover.events, *core.failed_alone, *filter(None, [self._recovery.error])],
             "servers_leaving": self._failover.are_all_leaving(),
             "abandoned": self._is_abandoned,
             "failovers": len(self._failover.events),
@@ -266,104 +286,9 @@ class Router:
             "unix_time": time.time(),
         }
 
-    # Handshake
-
-    def _on_hello(self, connection: ControlConnection, hello: Hello) -> None:
-        if not self.core.registry.registrations and not self._recovery.replaying:
-            hello = self._reconnect.match_repeated_hello(hello)
-        if not hello.line and self._may_start_over and check_hello(hello, self.job, self._numerics_id) is None:
-            connection.set_deadline(None)
-            self._newcomers.append((connection, hello))
-        elif not hello.line:
-            with self._recovery.event("hello", connection.number, encode_peer_frame(hello)):
-                self._admit(connection, hello)
-        elif self._reconnect.resume(connection, hello, self.outcome):
-            self.connections.send(connection, self._build_welcome(connection))
-            for raw in connection.resend_buffer.unacknowledged():
-                connection.outbox.put(raw)
-            self.dispatch(self.core.peer_returned)
-            while self._newcomers and not self._may_start_over:
-                if (newcomer := self._newcomers.pop(0))[0].state == "new":
-                    self._on_hello(*newcomer)
-
-    def _admit(self, connection: ControlConnection, hello: Hello) -> None:
-        connection.hello = hello
-        if (refusal := check_hello(hello, self.job, self._numerics_id)) is not None:
-            self.connections.refuse(connection, refusal)
-        elif self.core.stopped is not None and (
-            self.outcome is not None or self.core.stopped.failed or (self._is_held and hello.role == "worker")
-        ):
-            self.connections.close(connection, Goodbye(self.core.stopped.reason, self.core.stopped.failed))
-        elif hello.role == "server":
-            self._admit_server(connection, hello)
-        else:
-            connection.state = "waiting"
-            connection.set_deadline(self._recovery.call_later(self.hello_s, self._on_handshake_timeout, connection))
-            self._welcome_waiting()
-
-    def _admit_server(self, connection: ControlConnection, hello: Hello) -> None:
-        if self._failover.admit(connection, hello):
-            self._welcome(connection)
-            if not connection.is_follower:
-                self.connections.send_backlog(connection)
-            self._failover.monitor_heartbeats()
-            self._welcome_waiting()
-
-    def _welcome_waiting(self) -> None:
-        if not self.missing_shards():
-            waiting = [
-                connection for connection in self.connections.by_number.values() if connection.state == "waiting"
-            ]
-            for connection in waiting:
-                self._welcome(connection)
-
-    def _welcome(self, connection: ControlConnection) -> None:
-        connection.set_deadline(None)
-        connection.state = "joined"
-        if connection.role == "reader":
-            self.connections.routes[PeerId(f"reader:{self._reader_count}")] = connection
-            del self.connections.routes[connection.name]
-            connection.name = PeerId(f"reader:{self._reader_count}")
-            self._reader_count += 1
-        self.connections.send(connection, self._build_welcome(connection))
-
-    def _build_welcome(self, connection: ControlConnection) -> ControlWelcome:
-        assignment = (connection.shard, self._servers.primary_addresses(), connection.replica_id)
-        return ControlWelcome(
-            self.job,
-            self.config,
-            *assignment,
-            connection.number,
-            self._recovery.log is not None,
-            connection.last_received,
-        )
-
-    def _on_handshake_timeout(self, connection: ControlConnection) -> None:
-        """Refuse a peer that has not sent its Hello in time or has waited too long for the servers."""
-        if connection.state == "waiting":
-            required, missing, followers = self.config.servers, len(self._servers.shards_without_primary()), ""
-            if self.config.replicas > 1 and not self._had_workers():
-                required, missing, followers = (
-                    2 * required,
-                    missing + len(self._servers.shards_without_follower()),
-                    " including followers",
-                )
-            got = f"{required - missing} after {self.hello_s:g} s, {missing} missing"
-            remedy = "start the missing servers, then retry"
-            self.connections.refuse(connection, Refusal("servers", f"{required} servers{followers}", got, remedy))
-        elif connection.state == "new":
-            expected, got = f"a Hello within {self.hello_s:g} s", "nothing"
-            self.connections.refuse(connection, Refusal("hello", expected, got, "send Hello right after connecting"))
-
     def missing_shards(self) -> list[int]:
         """Return the shards that lack a primary or, before the first worker has joined, a follower."""
-        missing = self._servers.shards_without_primary()
-        if not self._had_workers():
-            missing += [shard for shard in self._servers.shards_without_follower() if shard not in missing]
-        return missing
-
-    def _had_workers(self) -> bool:
-        return any(member.incarnation for member in self.core.members.values())
+        return self._admission.missing_shards()
 
     # Messages
 
@@ -376,6 +301,9 @@ class Router:
         except FrameError:
             self.rejected += 1
             return
+        wants_any_rank = any(isinstance(body, Enroll) and body.rank < 0 and not body.reader for body in bodies)
+        if wants_any_rank and not self._recovery.replaying:
+            self._reconnect.vacate_reserved_rank()
         member = self.core.members.get(connection.rank)
         is_reserved = member is not None and member.is_reserved  # any message revives it, so it must be logged
         if all(map(_is_unlogged, bodies)) and not is_reserved:
@@ -387,9 +315,12 @@ class Router:
                     self._deliver(connection, body)
 
     def _deliver(self, connection: ControlConnection, body: Any) -> None:
-        if (reason := check_sender(connection, body)) is not None:
+        member = self.core.members.get(connection.rank)
+        if (reason := check_sender(connection, body, member is not None and member.is_absent)) is not None:
             self.rejected += 1
             self.connections.route([ControlSend(connection.name, Rejected(0, reason, fenced=False))])
+        elif isinstance(body, ServerUnreachable):
+            self._on_server_unreachable(connection, body)
         elif isinstance(body, Enroll):
             self.dispatch(lambda now: self._bind_rank(connection, body, self.core.handle(connection.name, body, now)))
         else:
@@ -401,6 +332,14 @@ class Router:
             self.dispatch(lambda now: self.core.handle(connection.name, body, now))
             if isinstance(body, Register):
                 self.dispatch(self._check_memory)
+
+    def _on_server_unreachable(self, connection: ControlConnection, report: ServerUnreachable) -> None:
+        """Have a worker wait out an outage. If the others reach that server, they continue without it meanwhile."""
+        if self._recovery.replaying or self.outcome is not None or not self._failover.on_unreachable(report):
+            return
+        self.connections.send(connection, MessageFrame(wire.encode(self.job, KeepWaiting())), resendable=False)
+        if self._failover.is_only_reporter(report) and self.core.members.can_drop_one:
+            self.worker_absent(report.worker, f"it cannot reach server {report.server}")
 
     def _check_memory(self, now: float) -> list[ControlSend]:
         reason = self._memory_check.check(self.core, self.connections.by_number.values())
@@ -437,11 +376,11 @@ class Router:
         if self._timer is not None:
             self._timer.cancel()
         is_writing = self.core.shutdown.final_checkpoint == "pending"
-        wait = float("inf") if self._is_held and not is_writing else self.core.next_timer() - self._recovery.now()
+        wait = float("inf") if self.is_held and not is_writing else self.core.next_timer() - self._recovery.now()
         self._timer = None if wait == float("inf") else self._recovery.call_later(max(wait, 0.001), self._on_timer)
         self._failover.check_followers()
         if self.core.stopped is not None and not is_writing:
-            if self._is_held:
+            if self.is_held:
                 self._dismiss_workers()
             elif not self._has_running_workers and not self._may_be_interrupted:
                 self.finish()
@@ -449,11 +388,17 @@ class Router:
                 self._start_shutdown_timer()
 
     @property
+    def _is_isolated(self) -> bool:
+        """Whether the controller hears no peer at all, so that the fault is probably in its own network."""
+        now, joined = time.monotonic(), [c for c in self.connections.all() if c.state == "joined"]
+        return not any(now - connection.last_heard < SILENT_S for connection in joined)
+
+    @property
     def _has_running_workers(self) -> bool:
         return any(member.state == "running" for member in self.core.members.values())
 
     @property
-    def _is_held(self) -> bool:
+    def is_held(self) -> bool:
         """Whether training has succeeded and the servers and readers are being kept until `release`."""
         stopped = self.core.stopped
         ended = self.outcome is None and stopped is not None and not stopped.failed
@@ -478,7 +423,10 @@ class Router:
         those times as `last_seen`.
         """
         members = self.core.members
-        last_seen = [(rank, member.last_seen) for rank, member in members.items()] if last_seen is None else last_seen
+        if last_seen is None:
+            for rank in members.running() if self._is_isolated else ():  # their leases must not expire
+                members[rank].last_seen = self._recovery.now()
+            last_seen = [(rank, member.last_seen) for rank, member in members.items()]
         with self._recovery.event("timer", last_seen):
             for rank, seen_at in last_seen:
                 members[rank].last_seen = seen_at
@@ -518,15 +466,9 @@ class Router:
             lambda now: [*(ControlSend(worker_peer(rank), stop) for rank in running), *self.core.peer_returned(now)]
         )
 
-    @property
-    def _may_start_over(self) -> bool:
-        """Whether the recovered job may have died with its controller, so that new peers are meant to resume it."""
-        is_recovered = self.outcome is None and self._recovery.log is not None and not self._recovery.replaying
-        return is_recovered and self.config.checkpoint_dir is not None and self._reconnect.awaits_all_servers
-
     def _abandon_if_replaced(self) -> None:
         """Give the recovered job up if only new servers have come. They repeat their handshake with the next job."""
-        if self._may_start_over and any(hello.role == "server" for _, hello in self._newcomers):
+        if self._admission.has_only_new_servers:
             assert self._recovery.log is not None
             self._recovery.log.remove()
             self.detach()
@@ -545,6 +487,7 @@ class Router:
             "timer": self._on_timer,
             "stop": self.stop,
             "worker_lost": self.worker_lost,
+            "worker_absent": self.worker_absent,
             "server_lost": self.server_lost,
             "server_leaving": self.server_leaving,
             "recovered": self._repeat_stop,
@@ -562,11 +505,11 @@ class Router:
         elif (connection := self.connections.by_number.get(args[0])) is not None:
             connection_events[name](connection, *args[1:])
 
-    def _replay_hello(self, number: int, raw: bytes) -> None:
+    def _replay_hello(self, number: int, raw: bytes, follows: int = -1) -> None:
         hello, connection = decode_peer_frame(raw), self.connections.add(number)
         assert isinstance(hello, Hello)
         connection.awaits_reconnect = True
-        self._on_hello(connection, hello)
+        self._admission.on_hello(connection, hello, follows)
 
     def _replay_closed(self, connection: ControlConnection, reason: str) -> None:
         connection.loss_reason = reason

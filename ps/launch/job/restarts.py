@@ -12,6 +12,7 @@ from ps.controller.resume import resolve_resume
 from ps.controller.rpc.wal import WriteAheadLog
 from ps.errors import ConfigError
 from ps.launch.job.terminal import write_line
+from ps.launch.requeue import resolve_resume_once
 
 if TYPE_CHECKING:
     from ps.launch.job.lifecycle import Job
@@ -67,8 +68,10 @@ def select_start(
             return log.config, log, [f"Resuming the job from {state}. Servers and workers reconnect automatically."]
         notices, resume = [f"The processes of the job in {state} have ended. Starting them again."], resume or "auto"
     try:
-        config = requested if resume is None else requested.model_copy(update={"resume": resume})
-        config, found = resolve_resume(config, records)
+        if resume is None:  # a scheduler may still have restarted the launcher
+            config, found = resolve_resume_once(requested, records)
+        else:
+            config, found = resolve_resume(requested.model_copy(update={"resume": resume}), records)
     except (ConfigError, OSError) as error:
         if log is not None:
             log.close()

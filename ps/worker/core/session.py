@@ -1,6 +1,10 @@
 """The worker's protocol state machine, which decides what to send, wait for and retransmit.
 
 It takes training-loop calls and server messages and returns actions. It does no I/O and holds no parameter values.
+
+Silence does not prove loss, because a slow link can hold a payload for any length of time. An expired timer therefore
+sends a small query behind the payload. The payload is resent only if the answer shows a loss, or on a new connection.
+
 Shape suffixes: S is all registered slices, indexed by id; E is the slices of one message.
 """
 
@@ -11,6 +15,8 @@ from typing import Any
 
 from ps.consistency import Consistency
 from ps.messages import (
+    Committed,
+    CommittedByAll,
     Gap,
     Init,
     InitDone,
@@ -18,7 +24,7 @@ from ps.messages import (
     JoinReply,
     Leave,
     LeaveDone,
-    Pull,
+    Probe,
     PullReply,
     Push,
     PushResults,
@@ -29,23 +35,24 @@ from ps.messages import (
     TickAck,
     Waiting,
 )
-from ps.messages.data_plane import EXACT_VALUES
-from ps.messages.version_pulls import VERSION_ONLY, PullVersions
+from ps.messages.data_plane import PullStatus, Reconnected, TransferProgress
+from ps.messages.version_pulls import PullVersions
 from ps.transport.priorities import send_priority
-from ps.types import Clock, WorkerId, server_peer
+from ps.types import Clock
 from ps.wire import CHUNK_BYTES, SLICE_BYTES_MIN
-from ps.worker.core.actions import Action, Deliver, FrameSize, PullEntry, PushEntry, PushSettled, SendToShard
-from ps.worker.core.clocks_and_versions import WorkerProgress
-from ps.worker.core.retransmit import INIT, Key, RetransmitTimers
+from ps.worker.core.actions import Action, FrameSize, PullEntry, PushEntry, PushSettled, SendToShard
+from ps.worker.core.pull_tracker import PullTracker
+from ps.worker.core.retransmit import INIT, Key
 
 GATHERED = int(PushStatus.GATHERED)
 STATUS_BY_CODE = {int(code): code for code in PushStatus}  # ten times faster than calling the enum
 ALL_DENSE: Mapping[int, FrameSize] = {}
 NO_VERSION = 1 << 62  # base version for a tick that must not count toward any open round
+NO_INCARNATION = -1  # matches no reply
 PUSHES_IN_FLIGHT_MAX = 32  # per slice, counted from the oldest unsettled push; shards retain more results than this
 
 
-class Session(WorkerProgress):
+class Session(PullTracker):
     """The worker's side of the protocol with all shards.
 
     Lists passed in or returned are shared with messages and entries, so callers must not modify them.
@@ -61,30 +68,23 @@ class Session(WorkerProgress):
         resend_s: float = 1.0,
         inflight_clocks: int = 2,
     ) -> None:
-        super().__init__(model, shards, updates_cache)
-        self.rank, self.incarnation = WorkerId(rank), incarnation
+        super().__init__(rank, incarnation, model, shards, updates_cache, resend_s)
         self.inflight_clocks = inflight_clocks
-        self.lr, self.rate = 0.0, 1.0
         self.first_clock = 0  # where the job resumed, if its new rounds began there, possibly between two exchanges
-        self.skips_gate = False  # pulls claim clock 0, so that no staleness bound blocks them
-        self.late_clock = -1  # last clock whose tick missed a round on some shard
         self.pushes: dict[int, PushEntry] = {}
-        self.pulls: dict[int, PullEntry] = {}
         self.fenced: str | None = None
         self.last_seen: dict[int, float] = {}  # shard -> time of its last message
-        self._peers = [server_peer(shard) for shard in range(shards)]
         self._push_by_seq: dict[tuple[int, int], PushEntry] = {}  # (slice, sequence number) -> push
-        self.resends = RetransmitTimers(resend_s)
         self._ticks: dict[tuple[int, int], Tick] = {}  # unacknowledged ticks by (shard, clock)
         self._last_tick: dict[int, Tick] = {}  # by shard; retained after acknowledgment, for failover
         self._inits: dict[int, set[int]] = {}  # shard -> slices whose initial values are unacknowledged
+        self.init_slices: list[int] = []  # the slices of the latest `init` call
+        self._lost_inits: set[int] = set()  # shards to which the initial values must be sent (again)
+        self._init_probes = [incarnation << 32] * shards  # id of the probes behind each shard's latest initial values
+        self._committed: dict[int, int] = {}  # shard -> its `Committed` clock, if it cannot reach the controller
         self._left_shards: set[int] = set()
-        self._next_id = (incarnation << 32) + 1  # ids differ between incarnations, so stale replies never match
         # a series is a run of pushes to disjoint slices, which may be reordered
         self._series, self._in_series = 1, set[int]()
-        self._first_id_after_barrier = 0  # pulls with a lower id were issued before the last barrier
-        self._exact_pulls: dict[int, frozenset[int]] = {}  # pull id -> slices that bypass compression
-        self._needs_versions = self.by_version  # no pull has asked for this clock's version-keyed rounds yet
 
     # ---- joining and slices -----------------------------------------------------------------------------------------
 
@@ -92,19 +92,36 @@ class Session(WorkerProgress):
         """Send Join to every shard to learn where this worker starts or resumes."""
         return [send for shard in range(self.shards) for send in self._transmit(("join", shard), now)]
 
+    def suspend(self) -> tuple[list[PushEntry], list[PullEntry]]:
+        """Stop retransmitting and ignore the shards until the next `join`. Return the unfinished pushes and pulls."""
+        unfinished = list(self.pushes.values()), list(self.pulls.values())
+        for state in (self.pushes, self.pulls, self._push_by_seq, self._ticks, self._last_tick, self.join_replies):
+            state.clear()
+        self.cursors.clear()
+        self.resends.cancel_all()
+        self.incarnation, self.fenced, self.first_clock, self._needs_versions = NO_INCARNATION, None, 0, self.by_version
+        return unfinished
+
     @property
     def is_joined(self) -> bool:
         return len(self.join_replies) == self.shards
 
     def init(self, slice_ids: Iterable[int], now: float) -> list[Action]:
         """Send the initial values of the given slices."""
-        for slice_id in slice_ids:
+        self.init_slices = list(slice_ids)
+        for slice_id in self.init_slices:
             self._inits.setdefault(self.shard_S[slice_id], set()).add(slice_id)
+        self._lost_inits.update(self._inits)
         return [send for shard in sorted(self._inits) for send in self._transmit(("init", shard, INIT), now)]
 
     @property
     def is_initialized(self) -> bool:
         return not self._inits
+
+    @property
+    def unacknowledged_inits(self) -> list[int]:
+        """The slices whose initial values the shards have not confirmed."""
+        return [slice_id for ids in self._inits.values() for slice_id in ids]
 
     # ---- the training loop ------------------------------------------------------------------------------------------
 
@@ -148,7 +165,9 @@ class Session(WorkerProgress):
         of each frame that is not dense.
         """
         ids, left_out = slice_ids, list[int]()
-        if weight and (self.is_restarted or self.already_applied):  # overrides have weight 0 and are safe to repeat
+        if self.clock < self.discards_until:
+            ids = []
+        elif weight and (self.is_restarted or self.already_applied):  # overrides have weight 0 and are safe to repeat
             ids = [i for i in slice_ids if self.finished_S[i] <= self.clock and not self._is_repeated(i)]
             included = set(ids)
             left_out = [i for i in slice_ids if i not in included]
@@ -176,7 +195,7 @@ class Session(WorkerProgress):
         sends: list[Action] = []
         for shard in sorted(ids_by_shard):
             self.resends.record_send(("push", shard, entry.id), now)
-            sends += self._push_messages(shard, entry)
+            sends += self._push_messages(shard, entry, ids_by_shard[shard])
         return entry, sends
 
     def tick(self, now: float) -> list[Action]:
@@ -202,59 +221,6 @@ class Session(WorkerProgress):
             sends.append(SendToShard(self._peers[shard], tick))
         return sends
 
-    def pull(self, slice_ids: list[int], now: float) -> tuple[PullEntry, list[Action]]:
-        """Start a pull of the given slices, and return its entry and the messages to send.
-
-        With version-keyed rounds, a tick counts only toward the rounds whose versions the worker knows. A clock's
-        first pull therefore also fetches the versions of all other slices.
-        """
-        entry = PullEntry(self._take_id(), Clock(0) if self.skips_gate else self.reported_clock, {})
-        if self.exact_slices:
-            self._exact_pulls[entry.id] = self.exact_slices
-            self.pulled_exact |= self.exact_slices.intersection(slice_ids)
-        if self.by_version:
-            slice_ids = slice_ids + self._request_versions(entry, slice_ids)
-        self.pulls[entry.id] = entry
-        seq_S, ids_by_shard = self.seq_S, self._by_shard(slice_ids)
-        sends: list[Action] = []
-        for shard in sorted(ids_by_shard):
-            ids = ids_by_shard[shard]
-            entry.missing[shard] = (ids, [seq_S[i] for i in ids])
-            self.resends.record_send(("pull", shard, entry.id), now)
-            sends.append(self._pull_message(shard, entry))
-        return entry, sends
-
-    def reopen_pull(self, pull: PullEntry, slice_ids: list[int], now: float) -> None:
-        """Reopen a pull whose reply could not be decoded, and request those slices uncompressed."""
-        self._set_view_versions(dict.fromkeys(slice_ids, 0))
-        self.pulls[pull.id] = pull
-        for shard, shard_slices in sorted(self._by_shard(slice_ids).items()):
-            ids, seq_E = pull.missing.get(shard, ([], []))
-            pull.missing[shard] = (ids + shard_slices, seq_E + [self.seq_S[i] for i in shard_slices])
-            self.resends.expire(("pull", shard, pull.id), now)
-
-    def request_full_values(self, shard: int, answer: PullReply, now: float) -> None:
-        """Discard an unusable pull reply, and request its outstanding slices uncompressed."""
-        entry = self.pulls.get(answer.id)
-        if entry is not None and shard in entry.missing:
-            missing = set(entry.missing[shard][0])
-            self._set_view_versions(dict.fromkeys(missing.intersection(answer.slice_E), 0))
-            self.resends.expire(("pull", shard, answer.id), now)
-
-    def retry_pulls(self, now: float) -> None:
-        """Schedule all pending pulls for immediate retransmission, which makes shards report what blocks them."""
-        for entry in self.pulls.values():
-            for shard in entry.missing:
-                self.resends.expire(("pull", shard, entry.id), now)
-
-    def cancel_pull(self, pull: PullEntry) -> None:
-        """Cancel a pull and its retransmissions."""
-        self.pulls.pop(pull.id, None)
-        self._exact_pulls.pop(pull.id, None)
-        for shard in pull.missing:
-            self.resends.cancel(("pull", shard, pull.id))
-            self._needs_versions = self.by_version
-
     @property
     def is_settled(self) -> bool:
         """Whether the servers have acknowledged every push and tick, whether or not the pushes are committed."""
@@ -269,22 +235,6 @@ class Session(WorkerProgress):
         """Return whether every shard has acknowledged the end of `clock`, and with it all pushes up to then."""
         return clock < self.closed_clock
 
-    def invalidate_cache(self, unsent: Iterable[int], exact: Iterable[int]) -> None:
-        """Invalidate the cache after a barrier, so that the next pull fetches from the servers.
-
-        The slices in `unsent` stay valid, because they contain local steps that the servers have not received. Pulls
-        of the slices in `exact` bypass compression until the next tick.
-        """
-        if self.keeps_own_replica:
-            return
-        self._first_id_after_barrier, self._needs_versions = self._next_id, self.by_version
-        self.exact_slices = frozenset(exact)
-        may_be_stale = self.cadence.carries == "gradient" or not self.is_synchronous
-        self.invalidated_S = [may_be_stale or i in self.exact_slices for i in range(len(self.invalidated_S))]
-        for slice_id in unsent:
-            self.invalidated_S[slice_id] = False
-        self.has_invalidated = any(self.invalidated_S)
-
     def on_failover(self, shard: int, now: float) -> None:
         """Schedule the retransmissions that a shard's new primary needs after a failover.
 
@@ -298,7 +248,7 @@ class Session(WorkerProgress):
             self.resends.record_send(("tick", shard, tick.clock), now)
         if not self.is_synchronous:
             self._set_view_versions(dict.fromkeys(self.ids_by_shard[shard], 0))  # per-worker views are not replicated
-        self.resends.reset_shard(shard, now)
+        self._resend_unacknowledged(shard, now)
 
     def leave(self, now: float) -> list[Action]:
         """Tell every shard to stop waiting for this worker's clock."""
@@ -325,17 +275,23 @@ class Session(WorkerProgress):
                 self._on_versions(shard, message, now)
             case Gap(incarnation) if incarnation == self.incarnation:
                 self._on_gap(message, now)
+            case PullStatus():
+                self._on_pull_status(shard, message, now)
+            case TransferProgress():
+                self.progress_at = now
+            case Reconnected():
+                self._resend_unacknowledged(shard, now)
+            case Committed():
+                return self._relay_committed(shard, message.clock)
             case Waiting() if message.id in self.pulls:
                 self.pulls[message.id].status = message
             case JoinReply(incarnation) if incarnation == self.incarnation:
                 return self._on_join_reply(shard, message, now)
-            case InitDone(slice_E):
-                unacked = self._inits.get(shard, set()) - set(slice_E)
-                self._inits[shard] = unacked
-                self.resends.postpone(("init", shard, INIT), now)
-                if not unacked:
-                    del self._inits[shard]
-                    self.resends.cancel(("init", shard, INIT))
+            case InitDone(slice_E) if shard in self._inits:
+                self._on_init_done(shard, slice_E, now)
+            case Probe() if shard in self._inits and message.id == self._init_probes[shard]:
+                self._lost_inits.add(shard)
+                self.resends.restart(("init", shard, INIT), now)
             case LeaveDone(incarnation) if incarnation == self.incarnation:
                 self._left_shards.add(shard)
             case Rejected() if message.incarnation in (0, self.incarnation):
@@ -343,7 +299,7 @@ class Session(WorkerProgress):
         return []
 
     def on_timer(self, now: float) -> list[Action]:
-        """Retransmit the messages whose timers have expired."""
+        """Query or retransmit the messages whose timers have expired."""
         due = self.resends.take_due(now, self._is_open)
         return [send for key in due for send in self._transmit(key, now)] if due else []
 
@@ -353,27 +309,9 @@ class Session(WorkerProgress):
 
     # ---- internals--------------------------------------------------------------------------------------------------
 
-    def _by_shard(self, slice_ids: list[int]) -> dict[int, list[int]]:
-        """Group slice ids by their shard."""
-        if self.shards == 1:
-            return {0: slice_ids} if slice_ids else {}
-        ids_by_shard: dict[int, list[int]] = {}
-        for slice_id in slice_ids:
-            ids_by_shard.setdefault(self.shard_S[slice_id], []).append(slice_id)
-        return ids_by_shard
-
     def _begin_series(self) -> None:
         self._series += 1
         self._in_series.clear()
-
-    def _set_view_versions(self, versions: Mapping[int, int]) -> None:
-        for slice_id, mark in versions.items():
-            self.view_version_S[slice_id] = mark
-        self.has_views = any(self.view_version_S)
-
-    def _take_id(self) -> int:
-        self._next_id += 1
-        return self._next_id - 1
 
     def _is_open(self, key: Key) -> bool:
         match key:
@@ -392,21 +330,20 @@ class Session(WorkerProgress):
                 return key[1] not in self._left_shards
 
     def _transmit(self, key: Key, now: float) -> list[SendToShard]:
-        """Build the message for a retransmission key, in chunks if it is large, and schedule the next attempt."""
+        """Build the messages for a timer's key, and schedule the next attempt."""
         self.resends.record_send(key, now)
         to, rank, incarnation = self._peers[key[1]], self.rank, self.incarnation
         match key:
             case ("join", _):
                 return [SendToShard(to, Join(rank, incarnation))]
             case ("init", shard, _):
-                chunks = split_into_chunks(sorted(self._inits[shard]), self.nbytes_S)
-                return [SendToShard(to, Init(rank, incarnation, chunk), init=True) for chunk in chunks]
+                return self._init_messages(shard)
             case ("push", shard, push):
-                return self._push_messages(shard, self.pushes[push])
+                return self._retry_push(shard, self.pushes[push])
             case ("tick", shard, clock):
                 return [SendToShard(to, self._ticks[shard, clock])]
             case ("pull", shard, pull):
-                return [self._pull_message(shard, self.pulls[pull])]
+                return [self._retry_pull(shard, self.pulls[pull])]
             case _ if self._has_unacked(key[1]):  # delay Leave: a new primary would drop anything that arrives after it
                 self.resends.reset_backoff(key)
                 return []
@@ -422,26 +359,31 @@ class Session(WorkerProgress):
             slice_id in entry.open and slice_id not in entry.gathered for entry, ids in pushes for slice_id in ids
         )
 
-    def _push_messages(self, shard: int, entry: PushEntry) -> list[SendToShard]:
-        """Build the chunks of a push for its unacknowledged slices, or a status request if all have arrived."""
-        to, rank, incarnation = self._peers[shard], self.rank, self.incarnation
-        open_slices, gathered = entry.open, entry.gathered
-        ids: list[int] = []
-        seq_E: list[int] = []
-        base_E: list[int] = []
-        for slice_id in entry.ids_by_shard[shard]:
-            if slice_id in open_slices and slice_id not in gathered:
-                seq, base = open_slices[slice_id]
-                ids.append(slice_id)
-                seq_E.append(seq)
-                base_E.append(base)
-        if not ids:
-            shard_slices = [i for i in entry.ids_by_shard[shard] if i in open_slices]
-            return [
-                SendToShard(
-                    to, PushStatusRequest(rank, incarnation, shard_slices, [open_slices[i][0] for i in shard_slices])
-                )
-            ]
+    def _init_messages(self, shard: int) -> list[SendToShard]:
+        """Build the chunks of the unacknowledged initial values or, while they may be in transit, a probe."""
+        to = self._peers[shard]
+        if shard not in self._lost_inits:
+            return [SendToShard(to, Probe(self._init_probes[shard]), is_query=True)]
+        self._lost_inits.remove(shard)
+        self._init_probes[shard] += 1
+        chunks = split_into_chunks(sorted(self._inits[shard]), self.nbytes_S)
+        return [SendToShard(to, Init(self.rank, self.incarnation, chunk), init=True) for chunk in chunks]
+
+    def _retry_push(self, shard: int, entry: PushEntry) -> list[SendToShard]:
+        """Resend a push's frames that are known to be lost, and ask for the results of its other open slices."""
+        open_ids = [i for i in entry.ids_by_shard[shard] if i in entry.open]
+        lost = entry.lost.intersection(open_ids) - entry.gathered
+        entry.lost = entry.lost.difference(open_ids)
+        sends = self._push_messages(shard, entry, [i for i in open_ids if i in lost]) if lost else []
+        if others := [i for i in open_ids if i not in lost]:
+            query = PushStatusRequest(self.rank, self.incarnation, others, [entry.open[i][0] for i in others])
+            sends.append(SendToShard(self._peers[shard], query, is_query=True))
+        return sends
+
+    def _push_messages(self, shard: int, entry: PushEntry, ids: list[int]) -> list[SendToShard]:
+        """Build the chunks that carry the given slices of a push."""
+        to, rank, incarnation, open_slices = self._peers[shard], self.rank, self.incarnation, entry.open
+        seq_E, base_E = [open_slices[i][0] for i in ids], [open_slices[i][1] for i in ids]
         fits = self.bytes_by_shard[shard] < CHUNK_BYTES and not entry.frame_sizes
         sends, first = [], 0
         for chunk in [ids] if fits else split_into_chunks(ids, self.nbytes_S, entry.frame_sizes):
@@ -450,19 +392,6 @@ class Session(WorkerProgress):
             sends.append(SendToShard(to, Push(rank, incarnation, entry.clock, entry.weight, *columns), entry.id))
             first = last
         return sends
-
-    def _pull_message(self, shard: int, entry: PullEntry) -> SendToShard:
-        ids, seq_E = entry.missing[shard]
-        late = 0 < entry.clock == self.late_clock + 1
-        mark_K = [self.view_version_S[i] for i in ids] if self.has_views else []
-        if exact := self._exact_pulls.get(entry.id):
-            mark_K = [EXACT_VALUES if i in exact else self.view_version_S[i] for i in ids]
-        if entry.version_only:
-            marks = zip(ids, mark_K or [0] * len(ids), strict=True)
-            mark_K = [VERSION_ONLY if i in entry.version_only else mark for i, mark in marks]
-        oldest = min(self.pulls)
-        body = Pull(self.rank, self.incarnation, entry.id, oldest, entry.clock, late, ids, seq_E, mark_K)
-        return SendToShard(self._peers[shard], body)
 
     def _on_push_results(self, message: PushResults, now: float) -> list[Action]:
         actions: list[Action] = []
@@ -478,8 +407,11 @@ class Session(WorkerProgress):
                 current, final = entry, {}
                 self.resends.postpone(("push", self.shard_S[slice_id], entry.id), now)
             if code == GATHERED:
-                entry.gathered.add(slice_id)
+                if slice_id not in entry.gathered:  # otherwise only the answer to a query
+                    self.progress_at = now
+                    entry.gathered.add(slice_id)
                 continue
+            self.progress_at = now
             entry.gathered.discard(slice_id)
             del entry.open[slice_id]
             if not final:
@@ -490,67 +422,6 @@ class Session(WorkerProgress):
                 for shard in entry.ids_by_shard:
                     self.resends.cancel(("push", shard, entry.id))
         return actions
-
-    def _request_versions(self, entry: PullEntry, slice_ids: list[int]) -> list[int]:
-        """Return the slices of which a new pull fetches only the versions."""
-        for earlier in self.pulls.values():
-            earlier.superseded = earlier.superseded.union(slice_ids)
-        if self._needs_versions and len(slice_ids) < len(self.shard_S):
-            entry.version_only = frozenset(range(len(self.shard_S))).difference(slice_ids)
-        self._needs_versions = False
-        return sorted(entry.version_only)
-
-    def _accept_reply(self, shard: int, pull: int, ids: list[int], now: float) -> PullEntry | None:
-        """Record that a shard has answered a pull for these slices. Return the pull, or None to ignore the reply."""
-        entry = self.pulls.get(pull)
-        if entry is None or shard not in entry.missing:
-            return None
-        requested, seq_E = entry.missing[shard]
-        if requested == ids:
-            del entry.missing[shard]
-            self.resends.cancel(("pull", shard, entry.id))
-        else:
-            received = set(ids)
-            remaining = [(i, seq) for i, seq in zip(requested, seq_E, strict=True) if i not in received]
-            if len(requested) - len(remaining) != len(ids):
-                return None  # a duplicate, or chunked differently; the retry requests what is missing
-            entry.missing[shard] = ([i for i, _ in remaining], [seq for _, seq in remaining])
-            self.resends.postpone(("pull", shard, entry.id), now)
-        if not entry.missing:
-            del self.pulls[entry.id]
-        return entry
-
-    def _on_versions(self, shard: int, message: PullVersions, now: float) -> None:
-        if (entry := self._accept_reply(shard, message.id, message.slice_E, now)) is not None:
-            for slice_id, version in zip(message.slice_E, message.version_E, strict=True):
-                if slice_id not in entry.superseded:
-                    self.base_S[slice_id] = version
-
-    def _on_pull_reply(self, shard: int, message: PullReply, now: float) -> list[Action]:
-        ids = message.slice_E
-        if message.mark_K and not (message.id in self.pulls and self.matches_views(message)):
-            return []  # the view has changed since the request; the retry carries the new view version
-        if (entry := self._accept_reply(shard, message.id, ids, now)) is None:
-            return []
-        base_S, min_clock_S, cached_S, wrote_S = self.base_S, self.min_clock_S, self.cached_S, self.wrote_S
-        for slice_id, version, min_clock in zip(ids, message.version_E, message.min_clock_E, strict=True):
-            base_S[slice_id] = version
-            min_clock_S[slice_id] = min_clock
-            cached_S[slice_id] = True
-            wrote_S[slice_id] = False
-        # a pull issued before the barrier may return older values
-        if self.has_invalidated and entry.id >= self._first_id_after_barrier:
-            for slice_id in ids:
-                self.invalidated_S[slice_id] = False
-            self.has_invalidated = any(self.invalidated_S)
-        if message.mark_K:
-            marks, exact = zip(ids, message.mark_K, strict=True), self._exact_pulls.get(entry.id, ())
-            self._set_view_versions({i: mark for i, mark in marks if mark or i not in exact})
-        if self.steps_locally:
-            for slice_id in ids:
-                self.round_S[slice_id] = self._round(slice_id)
-        self.lr, self.rate = message.lr, message.rate
-        return [Deliver(entry.id)]
 
     def _on_tick_ack(self, shard: int, ticked: TickAck, now: float) -> list[Action]:
         for key in [k for k in self._ticks if k[0] == shard and k[1] <= ticked.clock]:
@@ -567,10 +438,35 @@ class Session(WorkerProgress):
         """Schedule the pushes that a shard reports missing for immediate, in-order retransmission."""
         last_seq = dict(zip(gap.slice_E, gap.seq_E, strict=True))
         for entry in self.pushes.values():
-            for slice_id, (seq, _) in entry.open.items():
-                if seq > last_seq.get(slice_id, 2**62):
-                    entry.gathered.discard(slice_id)
-                    self.resends.expire(("push", self.shard_S[slice_id], entry.id), now)
+            if lost := [i for i, (seq, _) in entry.open.items() if seq > last_seq.get(i, 2**62)]:
+                entry.gathered.difference_update(lost)
+                entry.lost = entry.lost.union(lost)
+                self.resends.restart(("push", self.shard_S[lost[0]], entry.id), now)
+
+    def _resend_unacknowledged(self, shard: int, now: float) -> None:
+        """Schedule everything that may have been lost with the previous connection to a shard."""
+        for push in self.pushes.values():
+            push.lost = push.lost.union(push.ids_by_shard.get(shard, ()))
+        for pull in self.pulls.values():
+            pull.lost |= pull.missing.keys() & {shard}
+        self._lost_inits.add(shard)
+        self.resends.reset_shard(shard, now)
+
+    def _on_init_done(self, shard: int, slice_ids: list[int], now: float) -> None:
+        self.progress_at = now
+        self._inits[shard].difference_update(slice_ids)
+        self.resends.postpone(("init", shard, INIT), now)
+        if not self._inits[shard]:
+            del self._inits[shard]
+            self.resends.cancel(("init", shard, INIT))
+
+    def _relay_committed(self, shard: int, clock: int) -> list[Action]:
+        """Tell the shards which clock all of them have committed, in place of a controller that does not."""
+        holders = [s for s, reply in sorted(self.join_replies.items()) if reply.slice_E or self.ids_by_shard[s]]
+        before = min((self._committed.get(s, 0) for s in holders), default=0)
+        self._committed[shard] = max(clock, self._committed.get(shard, 0))
+        by_all = min((self._committed.get(s, 0) for s in holders), default=0)
+        return [SendToShard(self._peers[s], CommittedByAll(by_all)) for s in holders if by_all > before]
 
     def _on_join_reply(self, shard: int, welcome: JoinReply, now: float) -> list[Action]:
         """Record a shard's reply to Join, and choose the starting clock once all shards have replied.

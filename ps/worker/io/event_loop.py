@@ -27,6 +27,8 @@ from ps.messages import (
     Waiting,
 )
 from ps.messages.codec_ids import OVERRIDE_IDS
+from ps.messages.data_plane import Reconnected
+from ps.messages.outage import KeepWaiting
 from ps.messages.state_transfer import ChiefChanged
 from ps.metrics import Metrics
 from ps.transport.base import Message
@@ -38,7 +40,8 @@ from ps.worker.encoding.table_bucket_routing import NO_PULLED_ROWS, PulledRows
 from ps.worker.io.clock_and_network import Driver
 from ps.worker.io.context import WorkerContext
 from ps.worker.io.deadlines import SUSPENDED_S, WaitDeadline
-from ps.worker.io.feature_hooks import FeatureRegistry
+from ps.worker.io.feature_hooks import FeatureHooks, FeatureRegistry
+from ps.worker.io.outage import OutageDetector
 from ps.worker.io.payload_transfer import PayloadTransfer, PullTarget
 from ps.worker.io.progress_reports import ProgressReporter
 from ps.worker.io.stall_report import StallReporter
@@ -51,6 +54,8 @@ class EventLoop(WorkerContext):
         super().__init__(driver, outbox, metrics, job, enrolled)
         self.rejected: str | None = None
         self.is_leaving = False  # this worker was asked to leave while the job continues
+        self.is_dropped = False  # the job has continued without this worker, which has yet to enroll again
+        self.on_fenced: Callable[[], None] = lambda: None  # may rejoin the job, which lifts the fence
         self.chief = 0
         self.barriers = self.barrier_opened = enrolled.barriers
         self.barriers_to_skip = enrolled.passed  # barriers to skip because an earlier incarnation passed them
@@ -61,6 +66,8 @@ class EventLoop(WorkerContext):
         self.request_ids = itertools.count(1)  # never reused, so that features can recognize stale replies
         self.shard_by_peer = {server_peer(shard): shard for shard in range(self.config.servers)}
         self.stalls = StallReporter(self)
+        self.outages = OutageDetector(self)
+        self.features.enable(FeatureHooks({KeepWaiting: self.outages.on_keep_waiting}))
         self.reports = ProgressReporter(self)
         self.payloads = PayloadTransfer(self)
         self._header_bytes = metrics.counter("header_bytes", direction="received")
@@ -93,7 +100,7 @@ class EventLoop(WorkerContext):
             return
         self.check_process()
         waited_before, started_at = self.waited_s, self.driver.now()
-        deadline = WaitDeadline(self, self.stalls, timeout_s, describe)
+        deadline = WaitDeadline(self, self.stalls, timeout_s, describe, self.outages)
         retry_at = math.inf if retry is None else started_at + min(self.config.resend_s, timeout_s / 2)
         try:
             self._run_until(done, deadline, retry, retry_at)
@@ -109,6 +116,11 @@ class EventLoop(WorkerContext):
     ) -> None:
         driver, outbox, features = self.driver, self.outbox, self.features
         while not done():
+            if self.session.fenced:
+                fenced_at = driver.now()
+                self._raise_if_failed()
+                deadline.extend(driver.now() - fenced_at)
+                continue
             self._raise_if_failed()
             now = driver.now()
             if now >= deadline.next_check_at:
@@ -153,6 +165,8 @@ class EventLoop(WorkerContext):
         self.outbox.flush()
 
     def _raise_if_failed(self) -> None:
+        if self.session.fenced:
+            self.on_fenced()
         if self.session.fenced:
             raise PeerError(self.session.fenced)
         if self.rejected is not None:
@@ -209,6 +223,8 @@ class EventLoop(WorkerContext):
         message_type, features = type(body), self.features
         self.status_replies += message_type is Waiting
         if (shard := self.shard_by_peer.get(sender)) is not None:
+            if message_type is Reconnected:
+                self.outbox.discard(sender)
             if message_type in features.from_servers:
                 features.from_servers[message_type](sender, body, buffers)
             elif actions := self.session.handle(shard, body, now):
@@ -250,7 +266,7 @@ class EventLoop(WorkerContext):
                 self.session.on_failover(shard, self.driver.now())
             case Stop():
                 self.stopped = body
-            case Rejected() if body.incarnation in (0, self.incarnation):
+            case Rejected() if body.incarnation in (0, self.incarnation) and not (body.fenced and self.is_dropped):
                 self.rejected = body.reason
 
     def perform(self, actions: list[Action], body: Any = None, buffers: Sequence[Array] = ()) -> None:
@@ -262,6 +278,8 @@ class EventLoop(WorkerContext):
                 self.payloads.deliver(action.pull, body, buffers)
             elif self.keyspace.tables and type(action.body) is Pull:
                 self.payloads.send_pull(action)
+            elif action.is_query:
+                self.outbox.send_last(action.to, action.body)
             elif action.push < 0 and not action.init:
                 self.outbox.post(action.to, action.body)
             else:

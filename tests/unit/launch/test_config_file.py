@@ -44,6 +44,7 @@ def test_schemas_cover_all_run_options() -> None:
         "on",
         "hosts",
         "engine_args",
+        "env",
         "page",
     }
     assert set(ControllerFile.model_fields) == set(RunConfig.model_fields) | launcher_keys
