@@ -28,6 +28,10 @@ echo $$ >> $host.pids
 exec 3< <(exec 2>&-; cat; [ -e $host.cut ] && exec sleep 600)
 TEST_HOST=$host bash -c "${@: -1}" <&3 2> >(echo $BASHPID >> $host.pids; exec cat >&2)
 """
+SITE = """
+import os, socket
+socket.gethostname = lambda: os.environ.get("TEST_HOST", "launcher")
+"""
 LAUNCHER = """
 from ps.cli.main import main
 from ps.launch.engines import host_probe
@@ -57,13 +61,15 @@ class Hosts:
         (folder / "ssh").write_text(SSH)
         (folder / "ssh").chmod(0o755)
         (folder / "train.py").write_text(TRAIN)
+        (folder / "sitecustomize.py").write_text(SITE)
 
     def list(self, *names):
         (self.folder / "hosts.txt").write_text("\n".join(names))
 
     def start(self, *flags):
         env = {name: value for name, value in os.environ.items() if not name.startswith("PS_")}
-        env |= {"PYTHONPATH": str(CHECKOUT), "PATH": f"{self.folder}:{env['PATH']}", "TEST_FOLDER": str(self.folder)}
+        env |= {"PYTHONPATH": f"{CHECKOUT}:{self.folder}", "PATH": f"{self.folder}:{env['PATH']}"}
+        env["TEST_FOLDER"] = str(self.folder)
         command = [sys.executable, "-c", LAUNCHER, "run", "--on=ssh", "--hosts=hosts.txt", "--optimizer=add"]
         command += ["--consistency=async", "--server-lease-s=9", "--save=model", *flags, "train.py"]
         with (self.folder / "output").open("w") as output:
@@ -88,7 +94,7 @@ class Hosts:
         return fetch_status(re.findall(r"controller is at (\S+)\. ", self.output)[-1])
 
     def wait_until_replicated(self):
-        self.wait("replication", lambda: all(server["follower"] == "ready" for server in self.status()["servers"]))
+        self.wait("replication", lambda: all(server["protected"] for server in self.status()["servers"]))
 
     def wait_for_new_checkpoint(self):
         self.wait_for("Wrote checkpoint")
@@ -144,7 +150,7 @@ def test_proxy_tells_a_lost_connection_from_exit_code_255(stderr, is_disconnecte
 
 @pytest.mark.acceptance
 def test_elastic_job_follows_its_hosts_and_resumes_after_everything_dies(hosts):
-    flags = ["--workers=2:4", "--replicas=2", "--checkpoint-dir=kept", "--checkpoint-every=5s"]
+    flags = ["--workers=2:4", "--servers=2:3", "--replicas=2", "--checkpoint-dir=kept", "--checkpoint-every=5s"]
     flags += ["--state=state", "--resume=never"]
     hosts.list("h1", "h2")
     hosts.start(*flags)
