@@ -27,8 +27,6 @@ from ps.launch.stop_rules import progress_from_status
 if TYPE_CHECKING:  # loads gRPC
     from ps.controller.rpc.service import ControlServer
 
-HOST_WAIT_S = 3600.0  # how long an elastic job waits when it has no host at all
-
 
 class ManagedJob(Job):
     """A job that runs every server and worker as a child process, or as the proxy of a remote one.
@@ -56,6 +54,7 @@ class ManagedJob(Job):
         self._restart_clocks: dict[int, int] = {}  # by rank: its clock when it was last lost
         self._placed_at = time.monotonic()  # when the job last had all the processes that it needs
         self._has_terminated_overdue = False
+        self._server_starts = Counter[str]()  # by name
         self._hung_servers_killed = 0
 
     @property
@@ -99,7 +98,7 @@ class ManagedJob(Job):
         while self._placer.has_free_slot and (rank := self._ranks.next_optional(self._occupied_ranks())) is not None:
             if not self._start_worker(rank):
                 break
-        limit_s = HOST_WAIT_S if is_elastic(self.config) else self.config.restart_s
+        limit_s = self.config.outage_s if is_elastic(self.config) else self.config.restart_s
         if not (self._awaited_servers or self._ranks.awaited):
             self._placed_at = now
         elif now - self._placed_at > limit_s:
@@ -118,7 +117,9 @@ class ManagedJob(Job):
         sole_copies = [urlsplit(server["address"]).hostname or "" for server in unprotected]
         if (placement := self._placer.acquire(name, host, avoid=sole_copies)) is None:
             return False
-        env = {**server_environment(self.env, shard, self.options.folder), "PS_PROCESS": name, **placement.env}
+        self._server_starts[name] += 1
+        env = {**server_environment(self.env, shard, self.options.folder), **placement.env}
+        env["PS_PROCESS"] = f"{name}.{self._server_starts[name]}"
         # Local colocated servers use an abstract Unix socket. Other hosts cannot reach those, so remote ones use TCP.
         use_ipc = self.options.is_colocated and not placement.command
         listen = endpoint(self.control.job, number) if use_ipc else f"{placement.address}:0"
@@ -233,8 +234,9 @@ class ManagedJob(Job):
         self.workers.poll(now)
         hung = self.monitor.status["given_up_names"][self._hung_servers_killed :]
         self._hung_servers_killed += len(hung)
-        for name in hung:  # already replaced by failover
-            self.supervisor.signal(name, signal.SIGKILL)
+        for name, _, start in (process.partition(".") for process in hung):  # already replaced by failover
+            if start == str(self._server_starts[name]):  # otherwise the name now belongs to a healthy successor
+                self.supervisor.signal(name, signal.SIGKILL)
         if (outcome := self.monitor.outcome) is not None:
             if not outcome[1]:
                 self._end_stragglers(now)

@@ -278,6 +278,32 @@ def test_run_restarts_from_the_beginning_before_its_first_checkpoint(launch: Lau
     assert "Restarting all processes from the beginning (restart 1 of 1)." in launch.err
 
 
+def test_late_eviction_of_a_server_spares_its_replacement(launch: Launcher, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first server 0 crashes. The controller gives up on it only once its replacement runs."""
+    first, second, reported = (launch.folder / name for name in ("first", "second", "reported"))
+    server = f"""
+import os, pathlib, signal
+if os.environ["PS_PROCESS"].startswith("server 0"):
+    if not os.path.exists({str(first)!r}):
+        pathlib.Path({str(first)!r}).write_text(os.environ["PS_PROCESS"])
+        os.kill(os.getpid(), 9)
+    pathlib.Path({str(second)!r}).touch()
+signal.pause()
+"""
+    status, polls = FakeControl.status, []
+
+    def evicting_status(control: FakeControl) -> dict[str, Any]:
+        polls.extend([first.read_text()] if second.exists() else [])
+        if len(polls) > 5:
+            reported.touch()
+        return status(control) | {"given_up_names": polls[:1]}
+
+    monkeypatch.setattr(FakeControl, "status", evicting_status)
+    script = 'import time\nwhile not os.path.exists(sys.argv[1]): time.sleep(0.05)\nsend("done")'
+    assert launch(script, args=(str(reported),), config={"replicas": 2}, server=(sys.executable, "-c", server)) == 0
+    assert launch.err.count("Starting a replacement.") == 1
+
+
 def test_stop_when(launch: Launcher) -> None:
     script = 'send("clock 1"); send("log val_acc", 0.5 if rank else 0.98); until_stopped(); send("done")'
     assert launch(script, workers=2, stop_when="val_acc>=0.97") == 0, launch.err
