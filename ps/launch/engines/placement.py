@@ -102,7 +102,10 @@ class ProcessPlacer(Placer):
         return self._place_on(name, self._choose(name, ()))
 
     def acquire(self, name: str, host: str | None = None, avoid: Collection[str] = ()) -> ProcessPlacement | None:
-        if not self.hosts or (host := host or self._choose(name, avoid)) not in self._pool.reachable:
+        if not self.hosts:
+            return None
+        host = host or self._choose(name, avoid)
+        if host not in self._pool.reachable:
             return None
         placement = self._place_on(name, host)
         self.assigned[name] = host

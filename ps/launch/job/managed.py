@@ -244,7 +244,7 @@ class ManagedJob(Job):
         if self.config.checkpoint_dir is not None and self._placer.hosts:  # otherwise, waiting is the only hope
             for shard in self._shards.take_overdue(self.monitor.status, now):
                 self.control.server_lost(shard, f"silent for {self.config.timeout_s:g} s")
-        if not (self.is_aborted or self.monitor.status.get("stopping")):
+        if self.workers.failure is None and not self.monitor.status.get("stopping"):
             self._start_missing(now)
         clock = min(progress_from_status(self.monitor.status, 0.0).clocks, default=0)
         for due in [due for due in self.faults if due.clock <= clock]:
