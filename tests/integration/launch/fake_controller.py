@@ -79,6 +79,8 @@ class FakeControl:
     def handle_line(self, fields: list[str]) -> str:
         rank, command, rest = int(fields[0]), fields[1].strip(), fields[2].strip() if len(fields) > 2 else ""
         with self._lock:
+            while len(self.workers) <= rank:
+                self.workers.append({"rank": len(self.workers), "state": "expected", "clock": 0, "logged": {}})
             worker = self.workers[max(rank, 0)]
             if command == "stopped?":
                 failed = self.outcome is not None and self.outcome[1]
@@ -122,6 +124,9 @@ class FakeControl:
         with self._lock:
             self.calls.append(f"stop {reason} {failed}")
             self._stop(reason, failed)
+
+    def interrupt(self, reason: str) -> None:
+        self.stop(reason)
 
     def release(self) -> None:
         with self._lock:

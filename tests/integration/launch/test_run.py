@@ -178,6 +178,30 @@ send("done")
     assert launch.log_rows[-1]["clocks"] == [1, 3] and launch.log_rows[-1]["restarts"] == {"1": 2}
 
 
+def test_worker_range_starts_its_maximum_and_restarts_while_a_worker_progresses(launch: Launcher) -> None:
+    script = """
+import pathlib, time
+life = pathlib.Path(sys.argv[1]) / f"lives-{rank}"
+with life.open("a") as file:
+    file.write("x")
+send("clock", len(life.read_text()))
+if rank == 1 and len(life.read_text()) < 6:
+    os.kill(os.getpid(), 9)
+while rank == 0 and send("states?").split()[1:] != ["done"]:
+    time.sleep(0.05)
+send("done")
+"""
+    assert launch(script, config={"workers": "1:2"}, args=(str(launch.folder),)) == 0, launch.err
+    assert launch.err.count("restart 1 of 3") == 5
+    assert launch.log_rows[-1]["clocks"] == [1, 6] and launch.log_rows[0]["config"]["on_worker_loss"] == "drop"
+
+
+def test_worker_range_fails_when_a_needed_worker_makes_no_progress(launch: Launcher) -> None:
+    script = 'send("clock", 0)\nif rank:\n    os.kill(os.getpid(), 9)\nsignal.pause()'
+    assert launch(script, config={"workers": "2:2"}) == 137
+    assert "restart 3 of 3" in launch.err and "it has no restarts left" in launch.err
+
+
 def test_run_fails_when_restarts_are_exhausted(launch: Launcher) -> None:
     script = 'print("life"); send("clock", 1); os.kill(os.getpid(), 9)'
     assert launch(script, workers=2, max_restarts=1) == 137
@@ -252,6 +276,32 @@ def test_run_restarts_from_the_beginning_before_its_first_checkpoint(launch: Lau
     config = {"checkpoint_dir": str(launch.folder / "checkpoints")}
     assert launch('send("server", 0); until_stopped()', config=config, max_restarts=1) == 1
     assert "Restarting all processes from the beginning (restart 1 of 1)." in launch.err
+
+
+def test_late_eviction_of_a_server_spares_its_replacement(launch: Launcher, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first server 0 crashes. The controller gives up on it only once its replacement runs."""
+    first, second, reported = (launch.folder / name for name in ("first", "second", "reported"))
+    server = f"""
+import os, pathlib, signal
+if os.environ["PS_PROCESS"].startswith("server 0"):
+    if not os.path.exists({str(first)!r}):
+        pathlib.Path({str(first)!r}).write_text(os.environ["PS_PROCESS"])
+        os.kill(os.getpid(), 9)
+    pathlib.Path({str(second)!r}).touch()
+signal.pause()
+"""
+    status, polls = FakeControl.status, []
+
+    def evicting_status(control: FakeControl) -> dict[str, Any]:
+        polls.extend([first.read_text()] if second.exists() else [])
+        if len(polls) > 5:
+            reported.touch()
+        return status(control) | {"given_up_names": polls[:1]}
+
+    monkeypatch.setattr(FakeControl, "status", evicting_status)
+    script = 'import time\nwhile not os.path.exists(sys.argv[1]): time.sleep(0.05)\nsend("done")'
+    assert launch(script, args=(str(reported),), config={"replicas": 2}, server=(sys.executable, "-c", server)) == 0
+    assert launch.err.count("Starting a replacement.") == 1
 
 
 def test_stop_when(launch: Launcher) -> None:
@@ -371,7 +421,7 @@ def test_save_survives_first_signal_and_second_leaves_no_file(
     """The signals arrive after training, while the file is partly written."""
     target = launch.folder / "model.safetensors"
     command = [sys.executable, "-S", "-c", SAVE_SCRIPT, str(target), *(str(int(number)) for number in numbers)]
-    monkeypatch.setattr("ps.launch.run.save_command", lambda _: command)
+    monkeypatch.setattr("ps.launch.job.lifecycle.save_command", lambda _: command)
     assert launch('send("clock", 1); send("done")', save=str(target)) == 128 + numbers[0]
     saved = len(numbers) == 1
     assert [path.name for path in launch.folder.iterdir() if "model" in path.name] == [target.name] * saved
