@@ -112,7 +112,7 @@ def test_message_codes_are_stable() -> None:
         "66:LeaseGranted 67:LeaseDeferred 68:RegistrationPoll 69:Blocked 70:CaptureState 71:StateCaptured "
         "72:CheckpointFileWritten 73:CheckpointCut 74:CutMissed 75:PrimaryChanged 76:Promote 77:FollowerStatus "
         "78:AssignFollower 79:SyncRequest 80:ReplicationEntry 81:ReplicationAck 82:P2PMessage 83:P2PAck "
-        "84:PeerStarted 85:PeerEnded 86:PeerStatusRequest 87:BlockedOnReceive "
+        "84:PeerStarted 85:PeerEnded 86:PeerStatusRequest 87:BlockedOnReceive 88:ServerUnreachable 89:KeepWaiting "
         "90:Holding 91:WorkerHeld 92:CutTaken 93:HoldReleased 94:OptimizerChange "
         "95:ExitState 96:FinalCutTaken 97:WriteProgress 98:Dropped "
         "100:WorkRequest 101:WorkItem "

@@ -423,7 +423,8 @@ class Controller:
                 self.post(sender, Rejected(0, reason, fenced=False))
                 return
             rank = rank if rank >= 0 else members.next_free_rank()
-            if members.states["running"] >= self.workers_max and not (rank in members and members[rank].is_reserved):
+            takes_over = rank in members and (members[rank].is_reserved or members[rank].state == "running")
+            if members.states["running"] >= self.workers_max and not takes_over:
                 reason = f"workers: The job already has its maximum of {self.workers_max}. Widen the --workers range."
                 self.post(sender, Rejected(0, reason, fenced=False))
                 return

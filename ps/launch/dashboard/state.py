@@ -32,7 +32,7 @@ HEADER_OPTIONS = (
 )
 # Cumulative system metrics that are charted as rates, with their chart titles.
 RATE_CHARTS = {"ps/pushed_mb": "MB/s pushed", "ps/pulled_mb": "MB/s pulled"}
-GAUGE_CHARTS = {"ps/clocks_per_s": "clocks/s", "ps/staleness_p95": "staleness p95", "ps/lr": "learning rate"}
+GAUGE_CHARTS = {"ps/clocks_per_s": "clocks/s", "ps/staleness_p95": "staleness p95 (commits)", "ps/lr": "learning rate"}
 SYSTEM_CHARTS = {*RATE_CHARTS.values(), *GAUGE_CHARTS.values()}
 
 

@@ -57,6 +57,8 @@ def main(argv: list[str]) -> int:
         time.sleep(random.uniform(0.25, 0.75) * 2**attempt)  # sshd drops connections during bursts
     if not any(EXIT_MARKER in line for line in stderr_tail):
         sys.stderr.writelines(f"{line.rstrip()}\n" for line in stderr_tail if START_MARKER not in line)
+        if code == 0 and any(START_MARKER in line for line in stderr_tail):  # srun after a node failure
+            code = CONNECTION_LOST_CODE
         if code:
             print(DISCONNECTED_MARKER, file=sys.stderr, flush=True)
     return code

@@ -1,8 +1,8 @@
 """Deadlines for a worker's blocking calls.
 
 An explicit timeout is absolute. Without one, time counts from the last progress of a transfer, and a call keeps waiting
-for live workers and periodically logs which one blocks it. It fails if a peer is unresponsive outside a network outage, or the controller detects
-a deadlock.
+for live workers and periodically logs which one blocks it. It fails if a peer is unresponsive outside a network outage,
+or if the controller detects a deadlock.
 """
 
 from __future__ import annotations

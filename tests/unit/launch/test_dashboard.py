@@ -87,7 +87,7 @@ def test_cumulative_metrics_are_charted_as_total_rates() -> None:
 def test_script_metrics_come_first_and_chart_count_is_bounded() -> None:
     dashboard = DashboardState()
     dashboard.logged([MetricReport(1.0, RUN_RANK, 1, "ps/staleness_p95", 4.0), MetricReport(1.0, 0, 1, "loss", 2.0)])
-    assert list(dashboard.chart_data()) == ["loss", "staleness p95"]
+    assert list(dashboard.chart_data()) == ["loss", "staleness p95 (commits)"]
     dashboard.logged([MetricReport(1.0, 0, 1, f"name {number}", 2.0) for number in range(2 * CHARTS_MAX)])
     assert len(dashboard.chart_data()) == CHARTS_MAX
 
