@@ -281,9 +281,10 @@ class LeasedBatches(Iterator[Any]):
         return self._data.is_finished or (bool(self._clocks_taken) and all(self._clocks_taken))
 
     def _on_update(self) -> None:
-        """Count the current batch as trained if, judging by the earlier ones, this clock is its last."""
-        clock, expected = self._client.clock, max(self._clocks_taken, default=0)
-        is_regular = bool(self._clocks_taken) and (expected <= 1 or self._clocks_taken == (expected, expected))
+        """Count the current batch as trained if, judging by the job's earlier ones, this clock is its last."""
+        clock, taken, usual = self._client.clock, self._clocks_taken, self._data.expected_period
+        expected = max(taken, default=usual)
+        is_regular = expected <= 1 or taken == (expected, expected) or set(taken) <= {usual}
         is_regular = is_regular and expected <= STEP_CLOCKS_MAX
         is_last = is_regular and clock + 1 - self._began_at == max(expected, 1)
         self._data.advance(self._completed + self._current * is_last)

@@ -276,3 +276,19 @@ def test_job_resumes_from_saved_lease_states() -> None:
 
     simulate(resume, seed=1, workers=2, consistency="async")
     assert sorted(first + rest) == list(range(EXAMPLES))
+
+
+@pytest.mark.parametrize("model", ["bsp", "async"])
+def test_first_batch_of_a_killed_worker_is_not_repeated(model: str) -> None:
+    def train(client: ps.Client) -> None:
+        client.register({"counts": np.zeros(40, np.float32)})
+        for indices in ps.data.leased(40, client, batch=2, epochs=1):
+            client.push_pull({"counts": np.bincount(indices, minlength=40).astype(np.float32)})
+            client.spend(1.0)
+            if client.rank:
+                cluster.kill("worker:1")
+                client.spend(1.0)
+
+    with ps.LocalCluster(workers=2, seed=0, consistency=model, optimizer="add") as cluster:
+        cluster.run(train)
+        assert set(cluster.pull()["counts"]) == {1}
