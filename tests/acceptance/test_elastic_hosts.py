@@ -44,7 +44,7 @@ import os, time, numpy as np, ps, ps.data
 with ps.connect() as client:
     client.register({"w": np.zeros(2000, np.float32)})
     for step, batch in enumerate(ps.data.leased(2000, client, batch=4, epochs=1)):
-        if step == 2:  # a worker's first batch is repeated if it is interrupted
+        if step == 0:
             print("on", os.environ["TEST_HOST"])
         counts = np.zeros(2000, np.float32)
         counts[batch] = 1
