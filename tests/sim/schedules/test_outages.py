@@ -114,7 +114,7 @@ PLANTED_BUGS = {
 }
 
 
-@pytest.mark.acceptance
+@pytest.mark.soak
 @pytest.mark.parametrize("bug", PLANTED_BUGS)
 def test_planted_bug_is_caught(bug, monkeypatch):
     monkeypatch.setattr(*PLANTED_BUGS[bug])
