@@ -16,7 +16,7 @@ from ps.client.replicated_state_upload import StateSharing
 from ps.client.state_entry import SavedState, SetupObserver, StateEntry, StepPoint
 from ps.client.state_restore import BUILT_IN_PREFIX, StateRestorer
 from ps.client.state_sources import StateSources
-from ps.errors import ConfigError
+from ps.errors import ConfigError, PeerError
 from ps.worker.ops.checkpoint import DATA_POSITION_KEY
 from ps.worker.ops.local_sgd_checkpoint import capture_replica
 from ps.worker.ops.state_transfer import StateTransfer
@@ -247,7 +247,13 @@ class CheckpointStateMixin(ClientBase):
 
     def _capture_state(self) -> None:
         """Capture this worker's state at the end of a clock if a checkpoint is due."""
-        if self._in_setup and self._worker.session.clock <= self._worker.session.discards_until:
+        session = self._worker.session
+        if 0 < session.discards_until <= session.clock and not self._is_idle:
+            raise PeerError(
+                f"Worker {self.rank} has rejoined after an outage, but its loop keeps training on a batch that another "
+                "worker has taken over. Restart it, or run with --on-worker-loss wait."
+            )
+        if self._in_setup and session.discards_until:
             self._reopen_setup()  # the step was discarded, so training has yet to continue
         elif self._in_setup and not self._is_idle:
             self._finish_setup()

@@ -55,6 +55,7 @@ class DatasetsMixin(TrainingMixin):
                 self._finish_round_after_rejoin()
                 if not data.open(spec, derived_cursor):
                     return None
+                datasets.accept_updates()
                 while data.assignment and self.clock < data.assignment.begin_clock and not self.should_stop:
                     self._run_idle_clock(math.inf)
             # A worker that joined at clock 0 has no restorer, but needs a peer's state if it has idled since.

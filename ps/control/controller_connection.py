@@ -321,20 +321,25 @@ class ControlLink:
         await _first_of(dialing, asyncio.create_task(self.outage.watch(self.welcome)))
         return None if dialing.cancelled() else dialing.result()
 
+    async def _repeat_handshake(self, channel: aio.Channel | None) -> tuple[Any, bytes]:
+        await self._channel.close()
+        self._channel = channel or await dial(self.address, self._key, RECONNECT_TIMEOUT_S)
+        welcome = self.welcome
+        return await self._connect(replace(self.hello, job=welcome.job, line=welcome.line, got=self._last_received))
+
     async def _reconnect(self, channel: aio.Channel | None) -> Any:
         """Reconnect, through `channel` if one is ready, and resend unacknowledged messages.
 
         Return the new stream, or None if the peer is not readmitted.
         """
-        welcome = self.welcome
-        await self._channel.close()
-        if (channel := channel or await self._dial()) is None:
+        handshake = asyncio.create_task(self._repeat_handshake(channel))
+        await _first_of(handshake, asyncio.create_task(self.outage.watch(self.welcome)))
+        if handshake.cancelled():
             with self._lock:
                 self._end_reason = f"the controller at {self.address} is unreachable"
             return None
-        self._channel, hello = channel, replace(self.hello, job=welcome.job, line=welcome.line, got=self._last_received)
         try:
-            call, raw = await self._connect(hello)
+            call, raw = handshake.result()
             frame = decode_controller_frame(raw)
         except (ConfigError, FrameError) as error:
             frame = Refusal("controller", "the job's controller", str(error), "")

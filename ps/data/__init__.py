@@ -85,12 +85,15 @@ def shard(
 
 
 def _batches(rows: tuple[RowGetter, ...], client: Client, name: str, spec: DatasetSpec) -> Iterator[tuple[Any, ...]]:
-    data = client._open_dataset(name, spec, _derived_cursor(client, spec))
-    if data is not None:
-        _check_start(client, data, spec)
-    while data is not None:
-        yield from _stream_batches(rows, client, data, spec)
-        data = client._open_dataset(name, spec) if data.assignment is None else None  # after a rejoin
+    try:
+        data = client._open_dataset(name, spec, _derived_cursor(client, spec))
+        if data is not None:
+            _check_start(client, data, spec)
+        while data is not None:
+            yield from _stream_batches(rows, client, data, spec)
+            data = client._open_dataset(name, spec) if data.assignment is None else None  # after a rejoin
+    finally:
+        client._worker.datasets.end_loop(name)
 
 
 def _check_start(client: Client, data: DatasetStream, spec: DatasetSpec) -> None:
@@ -108,7 +111,7 @@ def _stream_batches(
     rows: tuple[RowGetter, ...], client: Client, data: DatasetStream, spec: DatasetSpec
 ) -> Iterator[tuple[Any, ...]]:
     current = StreamPass(client, data, LoopPattern(data.expected_period), data.cursor, data.cursor)
-    data.can_reopen = lambda: data.is_finished or current.takes_single_batches
+    data.can_reopen = lambda: current.takes_single_batches
     orders = EpochOrders(spec.examples, lambda epoch: shuffled(spec.examples, data.seed(epoch), epoch))
     epoch = data.stream.batch_at(data.cursor).epoch
     while (batch := _next_batch(client, data, current, spec.epochs, epoch)) is not None:
@@ -263,6 +266,12 @@ class LeasedBatches(Iterator[Any]):
         return next(self._batches)
 
     def _iterate(self, name: str) -> Iterator[Any]:
+        try:
+            yield from self._iterate_incarnations(name)
+        finally:
+            self._client._worker.datasets.end_loop(name)
+
+    def _iterate_incarnations(self, name: str) -> Iterator[Any]:
         while (data := self._client._open_dataset(name, self._spec)) is not None:
             self._data, data.on_update, data.can_reopen = data, self._on_update, self._can_reopen
             self._orders = EpochOrders(
@@ -270,7 +279,6 @@ class LeasedBatches(Iterator[Any]):
             )
             yield from self._train()
             if data.assignment is not None:
-                data.is_finished = True
                 self._client._reach_from_loop(StepPoint.BATCH)
                 return
             self._in_flight.clear()  # this worker has rejoined, and others have taken its leases
@@ -278,7 +286,7 @@ class LeasedBatches(Iterator[Any]):
 
     def _can_reopen(self) -> bool:
         """Return whether no gradient of an earlier batch is waiting for a later batch's update."""
-        return self._data.is_finished or (bool(self._clocks_taken) and all(self._clocks_taken))
+        return bool(self._clocks_taken) and all(0 < clocks < STEP_CLOCKS_MAX for clocks in self._clocks_taken)
 
     def _on_update(self) -> None:
         """Count the current batch as trained if, judging by the job's earlier ones, this clock is its last."""

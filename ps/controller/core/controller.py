@@ -118,7 +118,7 @@ class Controller:
         self.context = ControllerContext(self.members, shards, reports_idle)
         self.readers = self.context.readers
         self.registry = ParameterRegistry(self.context, stages, choose_codecs, check_optimizer)
-        self.registry.trusted_ranks = 0 if workers_max else workers
+        self.registry.first_held_rank = 0 if workers_max else workers
         self.committed: dict[int, int] = {}  # shard -> clock
         self.committed_by_all = 0
         self.leases = LeaseManager()
@@ -423,7 +423,7 @@ class Controller:
                 self.post(sender, Rejected(0, reason, fenced=False))
                 return
             rank = rank if rank >= 0 else members.next_free_rank()
-            takes_over = rank in members and (members[rank].is_reserved or members[rank].state == "running")
+            takes_over = rank in members and (rank in members.live or members[rank].is_absent)
             if members.states["running"] >= self.workers_max and not takes_over:
                 reason = f"workers: The job already has its maximum of {self.workers_max}. Widen the --workers range."
                 self.post(sender, Rejected(0, reason, fenced=False))

@@ -75,7 +75,7 @@ class ParameterRegistry:
         self.checkpoint_reference = ""  # phrase that names the resumed checkpoint in mismatch errors
         self._pending: set[int] = set()  # registrations that a worker is waiting for
         self._early: dict[int, set[int]] = {}  # registration -> ranks of other stages that arrived before its owner
-        self.trusted_ranks = maxsize  # a first request from a higher rank is placed only once all have voted
+        self.first_held_rank = maxsize  # from this rank on, a first request is placed only once all have voted
         self._held: dict[int, Register] = {}  # such requests, by rank
         self._absent = 0  # the rank last found not to have made the first registration
         self._resumed_optimizer: ResumedOptimizer | None = None  # until a resumed script has requested its optimizer
@@ -114,7 +114,7 @@ class ParameterRegistry:
 
     def register(self, register: Register) -> None:
         """Handle a worker's registration. The first request determines the placement, and later ones must match it."""
-        if not self.registrations and self._stages == 1 and register.specs and register.worker >= self.trusted_ranks:
+        if not self.registrations and self._stages == 1 and register.specs and register.worker >= self.first_held_rank:
             self._held[int(register.worker)] = register
         else:
             self._register(register)

@@ -20,10 +20,11 @@ class Move(NamedTuple):
 
 
 class Placement:
-    """The planner of replica moves. At most one protected shard at a time is left without its follower."""
+    """The planner of replica moves. A move leaves one protected shard without its follower, or fails it over."""
 
     def __init__(self, servers: ServerTable) -> None:
         self._servers, self._config = servers, servers.config
+        self._swapped = -1  # the shard for whose sake the last swap was made
 
     def _pairs(self) -> dict[int, tuple[ControlConnection, ControlConnection]]:
         """Return the (primary, follower) of each shard that has both connected and staying."""
@@ -42,7 +43,11 @@ class Placement:
         primaries = {shard: self._servers.primary(shard) for shard in self._servers.shards_without_follower()}
         hosts = {shard: primary.host for shard, primary in primaries.items() if primary is not None}
         vacancies = Counter(hosts.values())
-        return min(hosts, key=lambda shard: (hosts[shard] == host, -vacancies[hosts[shard]]), default=-1)
+        return min(
+            hosts,
+            key=lambda shard: (hosts[shard] == host, -vacancies[hosts[shard]], shard != self._swapped),
+            default=-1,
+        )
 
     def make_room(self, host: str) -> Move | None:
         """Return the replica that a spare server on `host` should replace, if any."""
@@ -67,6 +72,7 @@ class Placement:
         for host, follower in ((p.host, f) for p, f in pairs.values() if p.host == f.host):
             if other := next((f for p, f in pairs.values() if host not in (p.host, f.host)), None):
                 reason = f"it swaps shards, because both replicas of shard {follower.shard} are on {host}"
+                self._swapped = follower.shard
                 return [Move(follower, reason), Move(other, reason)]
         primaries = Counter(primary.host for primary, _ in pairs.values())
         for primary, follower in pairs.values() if self._config.server_machines else ():

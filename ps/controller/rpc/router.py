@@ -86,7 +86,7 @@ class Router:
         self._memory_check = MemoryCheck(config)
         self._hold = hold
         if log is not None and log.numerics_id != numerics_id():  # that release placed the first request at once
-            self.core.registry.trusted_ranks = sys.maxsize
+            self.core.registry.first_held_rank = sys.maxsize
         self._recovery = Recovery(log)
         self.connections = ConnectionTable(job, config.servers, self._recovery)
         self._servers = ServerTable(config, self.core.replicas, self.connections.routes, config.server_lease_s)

@@ -83,6 +83,7 @@ class Session(PullTracker):
         self._init_probes = [incarnation << 32] * shards  # id of the probes behind each shard's latest initial values
         self._committed: dict[int, int] = {}  # shard -> its `Committed` clock, if it cannot reach the controller
         self._left_shards: set[int] = set()
+        self._is_leaving = False
         # a series is a run of pushes to disjoint slices, which may be reordered
         self._series, self._in_series = 1, set[int]()
 
@@ -252,7 +253,14 @@ class Session(PullTracker):
 
     def leave(self, now: float) -> list[Action]:
         """Tell every shard to stop waiting for this worker's clock."""
+        self._is_leaving = True
         return [send for shard in range(self.shards) for send in self._transmit(("leave", shard), now)]
+
+    def skip_leave(self) -> bool:
+        """Complete a `leave` that the shards need not confirm. Return False if none has begun."""
+        if self._is_leaving:
+            self._left_shards.update(range(self.shards))
+        return self._is_leaving
 
     @property
     def has_left(self) -> bool:

@@ -72,6 +72,17 @@ class Datasets(dict[str, "DatasetStream"]):
         else:
             self[body.data].on_message(body)
 
+    def end_loop(self, name: str) -> None:
+        """Record that the script has finished or abandoned its loop over a dataset."""
+        if name in self:
+            self[name].loop_end_clock = self._worker.session.clock
+            self.accept_updates()
+
+    def accept_updates(self) -> None:
+        """Stop discarding updates after a rejoin, unless a loop still holds a batch from before it."""
+        if not any(data.is_in_loop and data.assignment is None for data in self.values()):
+            self._worker.session.discards_until = 0
+
     def positions(self) -> dict[str, Any]:
         """Return the position in each statically sharded dataset, for a checkpoint."""
         started = {name: data for name, data in self.items() if data.stream.pieces}
@@ -88,6 +99,7 @@ class DatasetStream:
         started: The batches below this index have been handed to the script, so a re-split leaves them alone.
         on_update: Called before each update of the script, to advance the cursor.
         is_mid_batch: The last clock did not complete its batch, so a checkpoint should wait if it can.
+        loop_end_clock: The clock in which the script left its loop over this dataset, or infinity until then.
         can_reopen: Returns whether the loop can continue with other batches after a rejoin.
     """
 
@@ -103,6 +115,7 @@ class DatasetStream:
         self.expected_period = 1  # clocks per batch in the job so far, which a new process has yet to observe
         self.is_finished = self.is_mid_batch = False
         self.on_update: Callable[[], None] = lambda: None
+        self.loop_end_clock: float = 0
         self.can_reopen: Callable[[], bool] = lambda: False
         self._seeds: list[tuple[int, int]] = []
         self._is_waiting = False  # for an assignment
@@ -124,10 +137,13 @@ class DatasetStream:
             cursor_key_P=list(cursors), cursor_P=list(cursors.values()),
         )  # fmt: skip
         self._worker.post(CONTROLLER, request)
-        if not self.await_assignment():
-            return False
-        session.discards_until = 0
-        return True
+        self.loop_end_clock = math.inf
+        return self.await_assignment()
+
+    @property
+    def is_in_loop(self) -> bool:
+        """Whether the script is iterating over this dataset."""
+        return self.loop_end_clock == math.inf
 
     def reset(self) -> None:
         """Forget this worker's batches, which others have taken over during an outage. The loop must open it again."""

@@ -74,6 +74,8 @@ class Rejoiner:
         pushes, pulls = session.suspend()
         try:
             self._await_notice(reason)
+            if session.skip_leave():  # it has finished, and the shards no longer wait for it
+                return
             while worker.is_dropped:
                 with suppress(_DroppedAgainError):
                     self._enroll()
@@ -84,7 +86,7 @@ class Rejoiner:
         finally:
             self._is_rejoining = False
         log.warning("Worker %d has rejoined after an outage: clock %d -> %d.", worker.rank, old_clock, session.clock)
-        self._resume(pushes, pulls)
+        self._resume(pushes, pulls, old_clock)
 
     def _await_notice(self, reason: str | None) -> None:
         worker, driver = self._worker, self._worker.driver
@@ -146,15 +148,16 @@ class Rejoiner:
     def _find_obstacle(self) -> str:
         if not self._worker.has_ticked:
             return "its setup code"
-        is_tied = any(data.spec is not None and not data.can_reopen() for data in self._datasets.values())
-        return self.obstacle or "its data loop" * is_tied
+        is_tied = any(data.is_in_loop and not data.can_reopen() for data in self._datasets.values())
+        return self.obstacle or ("its data loop" if is_tied else "")
 
-    def _resume(self, pushes: list[PushEntry], pulls: list[PullEntry]) -> None:
+    def _resume(self, pushes: list[PushEntry], pulls: list[PullEntry], old_clock: int) -> None:
         worker, session, arrays = self._worker, self._session, self._worker.arrays
         datasets = [data for data in self._datasets.values() if data.spec is not None]
-        if any(not data.is_finished for data in datasets):  # until the loop has reopened its dataset
+        recorded_until = max((data.loop_end_clock for data in datasets), default=0)  # others repeat earlier updates
+        if any(data.is_in_loop for data in datasets):  # until the loop has reopened its dataset
             session.discards_until = session.clock + STEP_CLOCKS_MAX
-        if datasets or session.cadence.carries == "delta":
+        if old_clock - old_clock % session.cadence.stretch < recorded_until or session.cadence.carries == "delta":
             arrays.accumulators.clear()
         if session.cadence.carries == "delta" and session.cadence.elastic is None:
             session.outdated = {i for i in arrays.cache if arrays.is_trained(i)}
@@ -166,7 +169,7 @@ class Rejoiner:
             callback()
         is_late = session.is_lockstep and session.cadence.accumulates  # a whole round on outdated parameters
         for entry in pushes:
-            self._push_again(entry, is_wanted=bool(entry.weight) and not (datasets or is_late))
+            self._push_again(entry, is_wanted=bool(entry.weight) and entry.clock >= recorded_until and not is_late)
         for pull in pulls:
             if worker.payloads.pull_targets[pull.id].outputs:
                 session.outdated.difference_update(i for ids, _ in pull.missing.values() for i in ids)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 
@@ -20,6 +21,8 @@ from ps.types import Array, Float, UInt8
 from ps.worker.core.actions import FrameSize
 from ps.worker.encoding.encoder import EncodedFrame
 from ps.worker.io.event_loop import EventLoop
+
+log = logging.getLogger("ps")
 
 
 class OverrideQueue:
@@ -87,6 +90,8 @@ class OverrideQueue:
 
     def discard(self) -> None:
         """Drop the unsent overrides, which a rejoin has outdated."""
+        if self._written:
+            log.warning("Worker %d discards its unsent parameter writes from before the outage.", self._worker.rank)
         self._unsent, self._written, self._worker.late_overrides = {}, {}, []
 
     def _requeue(self, slice_id: int, override: EncodedFrame) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+from itertools import islice
 from random import Random
 
 import numpy as np
@@ -138,3 +139,56 @@ def test_loop_that_holds_several_batches_refuses_to_continue():
     assert first.error is None and isinstance(second.error, PeerError) and "its data loop" in str(second.error)
     assert job_status(sim.controller.core)["data"][0]["remaining"] == 0
     end(sim)
+
+
+def run_with_outage(train, at, **options):
+    """Run two workers, of which the second is dropped for a while. Return the scripts and the final values."""
+    config = {"workers": 2, "seed": 0, "optimizer": "add", "consistency": "async"} | options
+    sim = Simulator(RunConfig.check(config), seed=0)
+    scripts = [sim.run_worker(rank, train) for rank in range(2)]
+    sim.run(lambda: at(sim))
+    sim.isolate_worker(1, 0.5, 0.1)
+    sim.run(lambda: sim.is_finished)
+    reader = sim.spawn(PeerId("reader:1"), read)
+    sim.run(lambda: reader.is_over)
+    end(sim)
+    return scripts, reader.result["a"]
+
+
+@pytest.mark.parametrize("batches", [3, EXAMPLES], ids=["abandoned", "finished"])
+def test_earlier_loop_over_a_dataset_costs_an_own_loop_no_update(batches):
+    def train(client):
+        client.register({"a": np.zeros(1, np.float32)})
+        list(islice(ps.data.shard((np.arange(EXAMPLES),), client, batch=2, epochs=1), batches))
+        for _ in range(STEPS):
+            client.spend(0.1)
+            client.push_pull({"a": np.ones(1, np.float32)})
+
+    assert run_with_outage(train, lambda sim: sim.now > 1.05)[1] == [2 * STEPS]
+
+
+def test_worker_that_is_dropped_while_it_closes_has_finished():
+    finished = []
+
+    def train(client):
+        client.register({"a": np.zeros(1, np.float32)})
+        for _ in range(5 if client.rank else STEPS):
+            client.spend(0.1)
+            client.push_pull({"a": np.ones(1, np.float32)})
+        finished.append(client.rank)
+        client.spend(0.01)
+
+    scripts, values = run_with_outage(train, lambda _: finished, consistency="bsp")
+    assert [script.error for script in scripts] == [None, None] and values == [STEPS + 5]
+
+
+def test_batch_that_outlasts_the_discarding_is_refused():
+    def train(client):
+        client.register({"a": np.zeros(1, np.float32)})
+        for _ in ps.data.shard((np.arange(4),), client, batch=1, epochs=1):
+            for _ in range(100):
+                client.spend(0.1)
+                client.push_pull({"a": np.ones(1, np.float32)})
+
+    [first, second], _ = run_with_outage(train, lambda sim: sim.now > 1.05)
+    assert first.error is None and "keeps training on a batch" in str(second.error)
