@@ -5,6 +5,7 @@ This isolates the overhead of `ps` itself: protocol logic, headers, buffers and 
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from functools import partial
@@ -32,7 +33,7 @@ SMALL, OWN_SLICE = 16, 1024  # float32 elements; the larger size is not bundled 
 class InlineDriver:
     """A worker driver that runs the servers and the controller inline whenever the worker would wait."""
 
-    synchronous_writes = True
+    synchronous_writes, has_network, partitioned_at = True, False, -math.inf
     listen_address = ""
     empty = staticmethod(allocate_private)
 
@@ -74,6 +75,9 @@ class InlineDriver:
     def set_address(self, address: PeerId) -> None: ...
     def set_primary(self, shard: int, replica_id: int, address: str) -> None: ...
     def publish_metrics(self, metrics: Metrics) -> None: ...
+    def restart_process(self, rank: int, reason: str) -> None:
+        pass
+
     def spend(self, seconds: float) -> None: ...
     def close(self) -> None: ...
 

@@ -180,6 +180,8 @@ class CheckpointStateMixin(ClientBase):
             is_restore = self._restorer is not None and self._restorer.on_point(point)
             for observer in self._setup_observers:
                 observer.on_setup(point, is_restore)
+            if is_restore and point >= StepPoint.BATCH:
+                self._sharing.remember_start(point)
 
     def _capture_at(self, point: StepPoint) -> None:
         if self._captured is None or self._captured_at is not None:

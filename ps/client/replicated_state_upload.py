@@ -70,6 +70,14 @@ class StateSharing:
         self._history.clear()
         self._transfer.cancel_uploads()
 
+    def remember_start(self, point: StepPoint) -> None:
+        """Record the state that this process has just restored, which a restarted peer may need for the same clock."""
+        clock = self._worker.session.clock
+        if point is StepPoint.BATCH or not self._history or self._history[-1][0] != clock:
+            self._history.clear()
+            self._history_bytes = 0
+            self._remember(clock, self._capture_small(clock, point))
+
     def publish_soon(self) -> None:
         """Publish at the next clock, because state has changed in a way that cannot be extrapolated."""
         self._publish_clock = 0

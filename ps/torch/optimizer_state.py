@@ -54,7 +54,7 @@ class OptimizerState:
         self._schedulers: list[TrackedScheduler] = []
         self._last_seen: tuple[list[int], float] | None = None  # the schedulers' steps and the learning rate
         self._unexplained_changes = 0
-        self._has_restored = self._holds_final_rate = False
+        self._has_restored = self._holds_final_rate = self._has_warned_of_lag = False
         self._saved: dict[str, tuple[Any, SavedState]] = {}  # restored entries by kind, until setup has ended
         self._restored_rates: list[float] | None = None
         self._first_rates: list[float] | None = None  # of the job's first step
@@ -264,6 +264,12 @@ class OptimizerState:
             changes = tracked.changes(state) if saved.is_file else []
             for change in changes:
                 self._report(f"The schedule changes: {change}.")
+            if not tracked.can_replay and saved.clock != self._client.clock and not self._has_warned_of_lag:
+                self._has_warned_of_lag = True
+                log.warning(
+                    "worker %d: Restored %s as of clock %d; this worker continues at clock %d.",
+                    self._client.rank, tracked.kind, saved.clock, self._client.clock,
+                )  # fmt: skip
             clock, epochs = None if is_exact else self._client.clock, (schedule["epoch"], self._client._epoch)
             tracked.restore(state, extrapolate(SchedulerProgress(*state["progress"]), clock, epochs), bool(changes))
 
