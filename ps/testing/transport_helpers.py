@@ -10,7 +10,9 @@ from typing import Protocol
 
 import numpy as np
 
+from ps import wire
 from ps.errors import OutboxFull
+from ps.messages.data_plane import TransferProgress
 from ps.transport.base import Message, Transport, Unreachable
 from ps.types import Array, PeerId
 
@@ -148,7 +150,10 @@ def send_until_unreachable(transport: Transport, releases: ReleaseCounter) -> No
 
 
 def receive(transport: Transport) -> tuple[PeerId, Message]:
-    arrived = transport.recv(DEADLINE_S)
+    """Return the next message, skipping the progress notices that a transport may add on a slow machine."""
+    notice = wire.encode(getattr(transport, "job", b""), TransferProgress())
+    while (arrived := transport.recv(DEADLINE_S)) is not None and bytes(arrived[1].header) == notice:
+        pass
     assert arrived is not None, f"No message arrived within {DEADLINE_S} s."
     return arrived
 

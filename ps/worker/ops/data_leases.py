@@ -243,7 +243,9 @@ class DatasetLeases:
 
     def _post(self, size: int, waits: bool = False) -> None:
         worker = self._worker
-        self._report_at, self._request_clock = worker.driver.now() + REPORT_S, worker.session.clock
+        self._report_at = worker.driver.now() + REPORT_S
+        if size:  # a mere report does not renew the request
+            self._request_clock = worker.session.clock
         start_P, stop_P = np.array(self._unreported, np.int64).reshape(-1, 2).T
         sender = WorkerId(worker.rank), worker.incarnation, self.data
         numbers = self.examples, self.epochs, self._request_id, int(worker.session.clock), size

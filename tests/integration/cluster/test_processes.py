@@ -100,7 +100,11 @@ def test_invalid_report_interval_is_rejected(monkeypatch: pytest.MonkeyPatch, te
 def test_worker_uses_configured_report_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     welcome = SimpleNamespace(job=b"", config=SimpleNamespace(timeout_s=1.0))
     worker = SimpleNamespace(reports=SimpleNamespace(metrics_interval_s=2.0), metrics=None)
-    monkeypatch.setattr(join_cluster, "ClusterDriver", lambda *_: SimpleNamespace(join=lambda *_: welcome))
+    monkeypatch.setattr(
+        join_cluster,
+        "ClusterDriver",
+        lambda *_: SimpleNamespace(join=lambda *_: welcome, transport=SimpleNamespace(wake=None)),
+    )
     monkeypatch.setattr(join_cluster, "Worker", lambda *_, **__: worker)
     monkeypatch.setattr(join_cluster, "Client", lambda worker: SimpleNamespace(_worker=worker, rank=0))
     monkeypatch.setattr("atexit.register", lambda *_: None)
