@@ -169,7 +169,7 @@ class Client(LbfgsMixin, RefreshMixin, ExitStateMixin, P2PMixin):
         check_conflicts({DYNAMIC_LOCAL_STEPS: True}, self.config.settings())
         if not 0 < share <= 1:
             raise ConfigError(f"take_steps: share: expected above 0 and at most 1, got {share}")
-        self._worker.session.steps = max(int(share * cadence.stretch), 1)
+        self._worker.session.steps = max(int(share * cadence.stretch + 1e-3), 1)  # measured shares have rounding errors
 
     def spend(self, seconds: float) -> None:
         """Simulate compute time by sleeping, or by advancing virtual time in a seeded cluster."""

@@ -259,7 +259,7 @@ class Worker(EventLoop):
         def is_done() -> bool:
             return p2p.unacked_peer() < 0 or self.stopped is not None
 
-        self.wait(is_done, timeout_s, self.stalls.describe_p2p, lambda: p2p.request_status(p2p.unacked_peer()))
+        self.wait(is_done, timeout_s, self.stalls.describe_flush, lambda: p2p.request_status(p2p.unacked_peer()))
 
     def linger_for_peers(self, timeout_s: float) -> None:
         """Wait until no peer would need this worker's p2p messages again after a restart."""

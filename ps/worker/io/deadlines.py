@@ -108,6 +108,7 @@ class WaitDeadline:
         worker = self._worker
         description, blocker = self._stalls.diagnose(self._describe)
         is_blocked = blocker not in (NO_WORKER, worker.rank) and worker.status_replies > self._replies_at_poll
+        is_blocked = is_blocked and not self._stalls.in_flush
         if is_blocked or self._is_reported:
             self._report(blocker if is_blocked else NO_WORKER, description)
         self._is_reported, self._replies_at_poll, self._poll_at = is_blocked, worker.status_replies, now + self._poll_s

@@ -17,10 +17,11 @@ class StallReporter:
         self.worker = worker
         self._blocker: int = NO_WORKER
         self.in_receive = False  # the last diagnosed wait is a `client.receive`
+        self.in_flush = False  # it is for acknowledgments, which a blocked peer still sends, so it cannot deadlock
 
     def diagnose(self, describe: Callable[[], str]) -> tuple[str, int]:
         """Call `describe`, and return its text and the blocking worker's rank (-1 if unknown or unresponsive)."""
-        self._blocker, self.in_receive = NO_WORKER, False
+        self._blocker, self.in_receive, self.in_flush = NO_WORKER, False, False
         return describe(), self._blocker
 
     def describe_blocker(self, status: Waiting | LeaseDeferred) -> str:
@@ -75,6 +76,11 @@ class StallReporter:
         others = ", ".join(map(repr, unread))
         peer = "another pipeline stage" if status is None else self.describe_blocker(status)
         return f"{state} {peer}{f', but there are unread arrays in {others}' if others else ''}"
+
+    def describe_flush(self) -> str:
+        """Describe the peer that has yet to acknowledge sent arrays."""
+        self.in_flush = True
+        return self.describe_p2p()
 
     def describe_close(self) -> str:
         """Describe the peer whose possible restart keeps this worker from closing."""

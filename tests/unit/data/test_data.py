@@ -30,6 +30,7 @@ class FakeClient(SimpleNamespace):
     config = RunConfig()
     busy_s = 0.0
     _restorer = None
+    _worker = SimpleNamespace(datasets=SimpleNamespace(end_loop=lambda name: None))
 
     @property
     def data_ranks(self) -> int:
@@ -39,7 +40,7 @@ class FakeClient(SimpleNamespace):
         self.done.append(epoch)
 
     def _open_dataset(self, name, spec):
-        return SimpleNamespace(seed=lambda epoch: spec.seed)
+        return SimpleNamespace(seed=lambda epoch: spec.seed, assignment=object())
 
     def _reach_from_loop(self, point):
         pass
