@@ -37,7 +37,7 @@ def test_server_without_controller_runs_while_worker_is_connected(monkeypatch: p
     )
     port = ClusterDriver(SERVER)
     port.end = LinkEnd("the controller is gone", failed=True, lost=True)
-    port.link = SimpleNamespace(mark_alive=lambda: None)  # type: ignore[assignment]
+    port.link = SimpleNamespace(mark_alive=lambda: None, outage=SimpleNamespace(is_partitioned=False))
     port.send_metrics = lambda snapshot: None  # type: ignore[method-assign]
     endpoint = port.transport.listen("tcp://127.0.0.1:0")
     with closing(port.transport), ThreadPoolExecutor(1) as pool:

@@ -9,6 +9,7 @@ import pytest
 
 from ps.client.client import Client
 from ps.messages import (
+    EnrollReply,
     LeaseDeferred,
     LeaseGranted,
     P2PAck,
@@ -19,6 +20,7 @@ from ps.messages import (
     PlaceSlices,
     PullReply,
 )
+from ps.messages.outage import Dropped, KeepWaiting
 from ps.messages.state_transfer import StateDownload, StateUploadAck, StateWanted
 from tests.sim.helpers import simulate
 
@@ -27,7 +29,8 @@ def registered(client: Client) -> tuple[set[type], int]:
     """Return the message types that optional features handle, and the number of feature timers."""
     features = client._worker.features
     handled = {*features.from_controller, *features.from_servers, *features.from_workers}
-    return handled - {StateDownload, StateUploadAck, StateWanted}, len(features.timers)  # any job may get a joiner
+    always = {StateDownload, StateUploadAck, StateWanted, Dropped, EnrollReply, KeepWaiting}  # for joins and outages
+    return handled - always, len(features.timers)
 
 
 @pytest.mark.parametrize(
