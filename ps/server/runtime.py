@@ -136,6 +136,7 @@ class Server:
     ) -> None:
         """Create a server. `seed` seeds table row initializers; see `build_server` for the other arguments."""
         self.shard, self.job, self.metrics, self.codecs = shard, job, metrics, codecs
+        self.follower_can_hang = True  # false in simulation, which real time must not affect
         synchronous = isinstance(shard.committer, SyncCommitter)
         keep_versions = shard.gate.keep_versions
         self.values = (
@@ -336,7 +337,7 @@ class Server:
         self._outbox.retry()
         self._stream_outbox.retry()
         if isinstance(self.follower, ReplicationSender):
-            if self.follower.is_unresponsive:
+            if self.follower_can_hang and self.follower.is_unresponsive:
                 self._report_failed_follower(self.follower)
             if self.follower.is_behind and not self.follower.is_synchronous:
                 self._wait_for_follower(self.follower)

@@ -109,6 +109,7 @@ class Simulator(Timeline):
             blocking_writes=True,
             promoted=promoted,
         )
+        server.follower_can_hang = False
         return server
 
     def run_worker(self, rank: int, train: Callable[[Any], Any]) -> Script:
