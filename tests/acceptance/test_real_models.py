@@ -89,14 +89,14 @@ def evaluate(model):
 
 def interrupt_three_times(job):
     flags = ["--checkpoint-dir", "checkpoints", "--checkpoint-every", "4clocks", "--max-restarts", 1]
-    job.hold_at(3, 9)
+    job.hold_at(3, 9, 17)  # a script that ignores `should_stop` trains on after its final checkpoint
     with job.launch(2, *flags) as run:
         with job.paused(run, 3) as rank_0:
             os.kill(rank_0, signal.SIGKILL)  # a crash before the first checkpoint; the launcher restarts the worker
         with job.paused(run, 9):
             run.terminate()  # a preemption with notice
         run.wait(WAIT_MAX_S)
-    job.hold_at(17)  # only now, because the first launch trains on while it waits for its final checkpoint
+    (job.folder / "reached-17").unlink(missing_ok=True)
     with job.launch(2, *flags, "--resume", "must") as run, job.paused(run, 17):
         os.killpg(run.pid, signal.SIGKILL)  # a power cut, after which only one machine returns
     job.finish(1, *flags, "--resume", "must")

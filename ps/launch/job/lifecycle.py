@@ -60,6 +60,7 @@ class Job(ABC):
         self, options: RunOptions | ControllerOptions, plan: JobPlan, control: ControlServer, view: RunView
     ) -> None:
         self.options, self.plan, self.config, self.control, self.view = options, plan, plan.config, control, view
+        self._had_progress = False  # at the signal, which ends a `client.minimize` call before its clock
         self.exits: dict[str, ProcessExit] = {}  # of child processes, by name
         self.exit_deadline = math.inf  # for workers to exit after the job has stopped
 
@@ -147,7 +148,7 @@ class Job(ABC):
     @property
     def has_state_to_checkpoint(self) -> bool:
         """Whether stopping the job now writes a final checkpoint."""
-        return self.config.checkpoint_dir is not None and self.monitor.has_progress
+        return self.config.checkpoint_dir is not None and (self.monitor.has_progress or self._had_progress)
 
     @property
     def may_restart(self) -> bool:
@@ -202,6 +203,7 @@ class Job(ABC):
     def on_signal(self, cause: str) -> None:
         """Stop the job gracefully after the first signal. `cause` starts with the signal's name."""
         self.monitor.interrupted, name = True, cause.split()[0]
+        self._had_progress = self.monitor.has_progress
         if self.has_state_to_checkpoint and self.monitor.status["final_checkpoint"] in (None, "pending"):
             self.view.note(f"{name}: Writing a final checkpoint. Press Ctrl-C to skip it and exit.")
         if self.options.save is not None and "save" not in self.exits:
