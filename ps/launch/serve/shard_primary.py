@@ -119,9 +119,9 @@ def _not_ready_reason(server: Server, config: RunConfig) -> str:
 
 def _serve_loop(driver: ClusterDriver, server: Server, config: RunConfig, signals: SignalWatcher | None) -> None:
     metrics_s, reported_at = report_interval_s(METRICS_S), 0.0
-    active_at = time.monotonic()  # silence matters only after the controller is lost
+    now = active_at = time.monotonic()  # silence matters only after the controller is lost
     leave_at = restore_at = float("inf")
-    while not _should_exit(driver, server, time.monotonic() - active_at > config.timeout_s):
+    while not _should_exit(driver, server, now - active_at > config.timeout_s):
         if signals is not None and signals.received and leave_at == float("inf"):
             leave_at = time.monotonic() + config.timeout_s
             restore_at = time.monotonic() + (REPEAT_S if signals.outlasts_launcher else 0.0)
