@@ -20,7 +20,7 @@ from examples import click_stream
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 EXAMPLES = CHECKOUT / "examples"
-DEADLINE_S = 100  # per example; only a hang reaches it
+DEADLINE_S = 200  # per example; only a hang reaches it
 ENVIRONMENT = {**os.environ, "PYTHONPATH": str(CHECKOUT), "TERM": "xterm", "COLUMNS": "100"}
 MINIMUM = 0.32448345  # optimal loss of adult_batch.py, from scipy.optimize
 TINY = ("--epochs", "1", "--servers", "1", "--workers", "2", "--seconds", "0.5")

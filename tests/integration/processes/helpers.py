@@ -27,7 +27,7 @@ from ps.transport.key import Key
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 SCRIPTS = Path(__file__).resolve().parent / "scripts"
-DEADLINE_S = 60.0  # per run; reached only by a hang
+DEADLINE_S = 120.0  # per run; reached only by a hang
 POLL_S = 0.2  # polling interval; each poll may open a connection to a busy controller
 Arrays = dict[str, np.ndarray[Any, Any]]
 

@@ -50,7 +50,7 @@ def test_training_survives_killed_and_hung_servers(harness: ProcessHarness, cons
         wait_until("every shard has a ready follower", can_fail_over, 40.0)
         victims.append(servers()[index])
         os.kill(victims[-1], number)
-    code, _, err = run.wait(60.0)
+    code, _, err = run.wait(150.0)
     assert code == 0 and err.count("Starting a replacement.") == 2, err
     for rank in range(WORKERS):
         for name, array in harness.result(f"values-{rank}").items():

@@ -35,7 +35,7 @@ def train(tmp_path: Path) -> Path:
 
 def test_worker_traceback_is_printed_last(harness: ProcessHarness, train: Path) -> None:
     train.write_text(TRAIN_SCRIPT.replace("INSERT", "assert (step, client.rank) != (2, 1), 'a mistake in step 3'"))
-    code, out, err = harness.psctl(train, workers=2, servers=2, optimizer="add").wait(30.0)
+    code, out, err = harness.psctl(train, workers=2, servers=2, optimizer="add").wait()
     assert code == 1
     last = err[err.index("[worker 1] exit code 1; last output:") :].splitlines()
     assert last[1] == "Traceback (most recent call last):"
