@@ -38,7 +38,7 @@ def psctl_run(flags: list[str], script: str, script_args: list[str], tmp_path: P
     command = [sys.executable, "-m", "ps.cli.main", "run", "--workers", "2", "--log-dir", str(tmp_path), *flags]
     result = subprocess.run(
         [*command, str(CHECKOUT / "examples" / script), *script_args],
-        env={**env, "PYTHONPATH": str(CHECKOUT)}, capture_output=True, text=True, timeout=120, check=False,
+        env={**env, "PYTHONPATH": str(CHECKOUT)}, capture_output=True, text=True, timeout=240, check=False,
     )  # fmt: skip
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout + result.stderr

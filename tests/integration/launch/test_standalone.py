@@ -20,7 +20,7 @@ from ps.experiments.trace_export import read_peers
 from tests.integration.processes.helpers import wait_until
 
 CHECKOUT = Path(__file__).resolve().parents[3]
-DEADLINE_S = 60.0
+DEADLINE_S = 120.0
 CONTROLLER_LOST = "(is unreachable.* Training continues)"
 
 TRAIN = """

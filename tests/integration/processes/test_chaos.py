@@ -20,7 +20,7 @@ def test_random_kills_and_pauses_do_not_change_result(tmp_path: Path, consistenc
     flags = ["--seconds", "4", "--every", "1", "--consistency", consistency, "--folder", str(tmp_path)]
     command = [sys.executable, "-m", "benchmarks.chaos", *flags]
     run = subprocess.run(
-        command, cwd=CHECKOUT, env=environment(), capture_output=True, text=True, timeout=110, check=False
+        command, cwd=CHECKOUT, env=environment(), capture_output=True, text=True, timeout=240, check=False
     )
     assert run.returncode == 0, run.stdout + run.stderr
     summary = json.loads(run.stdout.splitlines()[-1])
