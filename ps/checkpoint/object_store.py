@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import obstore
-from obstore.exceptions import AlreadyExistsError, BaseError, PermissionDeniedError, UnauthenticatedError
+from obstore.exceptions import AlreadyExistsError, BaseError, GenericError, PermissionDeniedError, UnauthenticatedError
 from obstore.store import from_url
 
 from ps.errors import ConfigError
 
 if TYPE_CHECKING:
-    from obstore import GetOptions
+    from obstore import GetOptions, ObjectMeta
     from obstore.store import ObjectStore, RetryConfig
+
+T = TypeVar("T")
 
 SCHEMES = ("s3", "gcs", "azure")
 UPLOAD_CHUNK_BYTES = 8 << 20  # larger only if a file would otherwise have too many chunks
@@ -25,6 +28,7 @@ UPLOAD_CHUNKS_MAX = 9000  # services allow 10,000
 CONCURRENT_UPLOADS = 4  # chunks uploaded concurrently
 REQUEST_TIMEOUT_S = 360  # timeout per chunk, enough for concurrent chunks at 1 Mbit/s
 SMALL_BYTES = 64 << 10  # takes negligible time to transfer
+QUICK_SHARE = 1 / 3  # of the time for retries, after which a silent connection is replaced
 RETRY_S_MAX = 240.0  # a retry reuses its request's signature, which expires
 
 
@@ -43,9 +47,8 @@ class ObjectStoreBackend:
             kind = obstore.parse_scheme(url)
             got = "" if kind in SCHEMES else f"a {kind} URL"
             retry_s = min(0.75 * timeout_s, RETRY_S_MAX)
-            # A short timeout replaces a dead connection in time. Only uploads cannot continue after it.
-            self._store = _connect(url, retry_s / 2.5, retry_s)
-            self._upload_store = _connect(url, REQUEST_TIMEOUT_S, retry_s)
+            self._quick_store = _connect(url, QUICK_SHARE * retry_s, QUICK_SHARE * retry_s)
+            self._patient_store = _connect(url, REQUEST_TIMEOUT_S, retry_s)
         except (BaseError, ValueError) as error:
             got = _describe(error)
         if got:
@@ -61,19 +64,26 @@ class ObjectStoreBackend:
             head += chunk
         with self._translate_errors(name):
             if len(head) <= chunk_bytes:
-                obstore.put(self._store_for(len(head)), name, bytes(head), use_multipart=False)
+                self._request(lambda store: obstore.put(store, name, bytes(head), use_multipart=False), len(head))
             else:
                 chunks = chain([memoryview(head)], rest)
                 obstore.put(
-                    self._upload_store, name, chunks, chunk_size=chunk_bytes, max_concurrency=CONCURRENT_UPLOADS
+                    self._patient_store, name, chunks, chunk_size=chunk_bytes, max_concurrency=CONCURRENT_UPLOADS
                 )
 
     def create(self, name: str, data: bytes) -> None:
         with self._translate_errors(name):
-            obstore.put(self._store_for(len(data)), name, data, mode="create")
+            self._request(lambda store: obstore.put(store, name, data, mode="create"), len(data))
 
-    def _store_for(self, upload_bytes: int) -> ObjectStore:
-        return self._store if upload_bytes <= SMALL_BYTES else self._upload_store
+    def _request(self, send: Callable[[ObjectStore], T], upload_bytes: int = 0) -> T:
+        """Send a request with a short timeout, and if that fails, once more with a long one.
+
+        The short timeout replaces a dead connection in time. The long one lets a slow service finish.
+        """
+        if upload_bytes <= SMALL_BYTES:
+            with suppress(GenericError):
+                return send(self._quick_store)
+        return send(self._patient_store)
 
     def get(self, name: str, start: int, stop: int | None, progress: Callable[[], None]) -> memoryview:
         """Stream a range. If a request breaks off or times out after some data, the next one continues from there."""
@@ -82,32 +92,34 @@ class ObjectStoreBackend:
             while stop is None or start + len(data) < stop:
                 offset = start + len(data)
                 try:
-                    for piece in obstore.get(self._store, name, options=_range(offset, stop)).stream(SMALL_BYTES):
+                    reply = self._request(partial(obstore.get, path=name, options=_range(offset, stop)))
+                    for piece in reply.stream(SMALL_BYTES):
                         data += piece
                         progress()
                     break
                 except BaseError:  # also raised if the file ends before `offset`
                     if start + len(data) > offset:
                         continue
-                    if (stop is None and not offset) or offset < obstore.head(self._store, name)["size"]:
+                    if (stop is None and not offset) or offset < self.size(name):
                         raise
                     break
         return memoryview(data)
 
     def size(self, name: str) -> int:
         with self._translate_errors(name):
-            return obstore.head(self._store, name)["size"]
+            return self._request(lambda store: obstore.head(store, name))["size"]
 
     def sizes(self) -> Iterator[tuple[str, int]]:
         with self._translate_errors(""):
-            for page in obstore.list(self._store):
+            first, pages = self._request(_start_listing)
+            for page in chain([first], pages):
                 yield from ((entry["path"], entry["size"]) for entry in page)
 
     def delete(self, names: Iterable[str]) -> None:
         with self._translate_errors(""):
             for name in names:
                 with suppress(FileNotFoundError):
-                    obstore.delete(self._store, name)
+                    self._request(partial(obstore.delete, paths=name))
 
     @contextmanager
     def _translate_errors(self, name: str) -> Iterator[None]:
@@ -135,6 +147,12 @@ def _connect(url: str, request_timeout_s: float, retry_s: float) -> ObjectStore:
     # Plain HTTP is used only if AWS_ENDPOINT_URL requests it, for a service on a private network.
     timeout = timedelta(seconds=request_timeout_s)
     return from_url(url, client_options={"timeout": timeout, "allow_http": True}, retry_config=retries)
+
+
+def _start_listing(store: ObjectStore) -> tuple[Sequence[ObjectMeta], Iterator[Sequence[ObjectMeta]]]:
+    """Request the first page of the file list, and return it with an iterator over the others."""
+    pages = iter(obstore.list(store))
+    return next(pages, ()), pages
 
 
 def _range(start: int, stop: int | None) -> GetOptions:

@@ -2,6 +2,7 @@
 
 import os
 import threading
+import time
 import zlib
 from unittest import mock
 
@@ -50,6 +51,17 @@ def test_server_errors_are_retried_beyond_the_librarys_default(s3, monkeypatch):
     s3.before = faults(*[503] * 30)
     CheckpointStore(URL).put("x", [b"abc"])
     assert s3.files == {"a/x": b"abc"}
+
+
+@pytest.mark.parametrize(
+    "call",
+    [lambda store: store.put("y", [b"abc"]), lambda store: store.get("x"), lambda store: store.names()],
+    ids=["put", "get", "list"],
+)
+def test_service_that_is_slower_than_the_short_timeout_is_waited_for(s3, monkeypatch, call):
+    monkeypatch.setattr(object_store, "QUICK_SHARE", 0.002)  # 90 ms
+    s3.files["a/x"], s3.before = b"abc", lambda method, query: time.sleep(0.3)
+    assert call(CheckpointStore(URL))
 
 
 @pytest.mark.parametrize(("hook", "fault"), [("after", 500), ("after", DROP), ("before", 409)])
