@@ -10,6 +10,8 @@ from typing import Any
 from pydantic import BaseModel, Field, ValidationError
 
 from ps.checkpoint.process_files import CheckpointFile
+from ps.consistency import consistency
+from ps.consistency.change_on_resume import is_lockstep
 from ps.errors import ConfigError
 from ps.keyspace import Parameter, Piece
 from ps.plugins import format_validation_error
@@ -75,6 +77,25 @@ class Manifest(BaseModel, frozen=True, ser_json_inf_nan="strings"):
     def is_mid_round(self) -> bool:
         """Whether the workers ended their rounds early, so that the clocks may lie between two exchanges."""
         return bool(self.job.get("ending", {}).get("is_mid_round"))
+
+    @property
+    def cuts_round(self) -> bool:
+        """Whether the job stopped in mid-round, so that the workers' files hold the local steps of that round."""
+        return bool(self.job.get("cuts_round"))
+
+    def for_workers(self, workers: int) -> Manifest:
+        """Return the manifest with the clocks at which a job of this size resumes.
+
+        Workers that share rounds may have ended at different clocks. If their data must be split anew, they all
+        continue at the highest one.
+        """
+        has_streams = any("shares" in data for data in self.job.get("data", {}).values())
+        if not (self.is_mid_round and has_streams) or self.clocks.keys() == set(range(workers)):
+            return self
+        if not is_lockstep(consistency(self.config["consistency"])):
+            return self
+        clock = max(self.clocks.values())
+        return self.model_copy(update={"clock": clock, "clocks": dict.fromkeys(self.clocks, clock)})
 
     def serialize(self) -> bytes:
         """Serialize the manifest as one line of JSON that ends with its own checksum."""

@@ -92,12 +92,14 @@ class Client(LbfgsMixin, RefreshMixin, ExitStateMixin, P2PMixin):
         if worker.barriers_to_skip and not worker.has_ticked:
             worker.barriers_to_skip -= 1
             return
+        is_training = worker.has_ticked or self._epoch is not None
+        if is_training and worker.resumed_job is not None and worker.resumed_job.has_passed_barrier:
+            return
         number, worker.blocker = worker.barriers + 1, None
         if self._epoch is not None:
             self._report_datasets()
 
         def send_request() -> None:
-            is_training = worker.has_ticked or self._epoch is not None
             self._post(Barrier(WorkerId(self.rank), worker.incarnation, number, is_training))
 
         send_request()

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from ps.checkpoint.exit_files import LOCAL_STEPS, RESIDUALS
+from ps.checkpoint.worker_state_keys import MOMENT
 from ps.client.data_progress import DatasetsMixin
 from ps.client.nonfinite_step_limit import FINAL_SKIPS_MAX
 from ps.client.state_entry import StepPoint
@@ -67,10 +68,10 @@ class ExitStateMixin(DatasetsMixin):
         worker, clock = self._worker, self._worker.session.clock
         if self._in_setup or (self._at_stop is not None and self._at_stop[0] == clock):
             return
-        if self._final_clock != clock:
+        if self._final_clock != clock or clock % worker.session.cadence.stretch:  # the cut may yet be given up
             script_state = {name: entry.get() for name, entry in self._states.items() if not entry.is_internal}
             self._at_stop = clock, self._stop_point(), script_state
-        elif self._captured is not None:
+        if self._final_clock == clock and self._captured is not None:
             self._reach(self._stop_point())
             self._write_captured(is_final=True)
         if self._final_clock == clock:
@@ -101,7 +102,9 @@ class ExitStateMixin(DatasetsMixin):
             self._step_point = None
         if replica := capture_replica(worker):
             state[LOCAL_STEPS] = replica
-        return self._with_position(state, point, is_final=True)
+        state = self._with_position(state, point, is_final=True)
+        state[MOMENT][0] = int(trained_clock)  # ending an open round has moved the clock, but not the script
+        return state
 
     def _save_exit_state(
         self, state: dict[str, Any] | None, trained_clock: int, timeout_s: float, is_between_steps: bool = True

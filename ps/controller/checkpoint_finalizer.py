@@ -74,7 +74,7 @@ def enable_checkpoints(
     parent = None if is_recovered else int(config.resume) if config.resume.isdecimal() else 0
 
     def finish(attempt: CheckpointAttempt) -> None:
-        manifest = None if attempt.error else _build_manifest(config, controller, attempt)
+        manifest = None if attempt.error or attempt.is_redundant else _build_manifest(config, controller, attempt)
         trainable = {i for i, item in enumerate(controller.registry.keyspace.slices) if item.trainable}
         commit = partial(_commit, checkpoints, series, manifest, attempt, trainable, config.checkpoint_keep, first)
         finalize = partial(_finalize, checkpoints, series, commit, attempt)
@@ -91,12 +91,14 @@ def enable_checkpoints(
     )
     if config.resume.isdecimal():
         checkpoints.resumed_from = int(config.resume)
-        manifest = series.open(checkpoints.resumed_from)
+        manifest = series.open(checkpoints.resumed_from).for_workers(config.workers)
         restore_controller(controller, config, manifest)
         checkpoints.resumed_clocks = manifest.clocks
         checkpoints.schedule_after(manifest.clock)
         controller.leases.done = _completed_ranges(series.store, manifest)
-        controller.data.restore(manifest.job.get("data", {}), _data_positions(series.store, manifest))
+        is_apart = len(set(manifest.clocks.values())) > 1
+        controller.data.restore(manifest.job.get("data", {}), _data_positions(series.store, manifest), is_apart)
+        controller.data.unsent_until = manifest.clock if manifest.cuts_round else -1
 
 
 def _completed_ranges(store: CheckpointStore, manifest: Manifest) -> dict[str, Spans]:
@@ -146,7 +148,8 @@ def _build_manifest(config: RunConfig, controller: Controller, attempt: Checkpoi
             "data": attempt.data,
             "chief": controller.chief.rank,
             "epoch_ended": controller.epochs.ended,
-        },
+        }
+        | ({"cuts_round": True} if attempt.ending is None and attempt.clock % config.model().cadence.stretch else {}),
     )
 
 

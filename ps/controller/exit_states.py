@@ -43,9 +43,7 @@ def add_worker_states(
             except (FileNotFoundError, ConfigError):
                 continue
             is_exact = source.is_exact and source.clock == manifest.clocks[rank] and rank in ending.exact_ranks
-            state_clocks[rank] = source.clock
-            if ending.trained_clocks and source.clock > clocks[rank]:
-                state_clocks[rank] = state[MOMENT][0] = clocks[rank]
+            state_clocks[rank] = state[MOMENT][0] if MOMENT in state else source.clock
             files[rank] = write_state(series.store, worker_file(manifest.number, rank), _usable(state, is_exact))
             break
     inexact = {rank: state_clocks.get(rank) for rank in manifest.clocks if rank not in ending.exact_ranks}

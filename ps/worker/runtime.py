@@ -99,7 +99,7 @@ class Worker(EventLoop):
         )
         if job is None:
             return
-        if job.starts_job and not (self.has_ticked or self.registrar.is_sole_writer):
+        if job.has_unsent_steps and not (self.has_ticked or self.registrar.is_sole_writer):
             self._restores_from = job
         if is_first:
             job.announce("the script's server optimizer", job.manifest.optimizer, optimizer)
@@ -173,7 +173,8 @@ class Worker(EventLoop):
         """Pull newly registered parameters, as this worker held them at the checkpoint."""
         session = self.session
         # The workers' saved clocks may be further apart than the bound, and the slowest may be at a start-up barrier.
-        session.skips_gate = not session.is_synchronous
+        if not session.by_version:
+            session.pull_clock_max = job.slowest_clock if session.is_lockstep else 0
         try:
             if session.cadence.carries == "delta" and job.model.cadence.carries == "delta":
                 restorer = ReplicaRestorer(self, job)
@@ -183,7 +184,7 @@ class Worker(EventLoop):
                     self._overlapped_sync.begin(timeout_s)
             self.pull_later(names, outputs, timeout_s).now()
         finally:
-            session.skips_gate = False
+            session.pull_clock_max = None
 
     def pull_later(
         self, names: list[str], outputs: dict[str, Array], timeout_s: float, lookups: Lookups = NO_LOOKUPS

@@ -63,6 +63,7 @@ class CheckpointAttempt:
     error: str = ""  # empty unless the checkpoint failed
     is_final: bool = False  # the job ends with it
     is_hopeless: bool = False  # it failed in a way that another attempt would too
+    is_redundant: bool = False  # it adds nothing to the newest checkpoint, so it is discarded
     ending: JobEnding | None = None  # set if it is written without live workers
 
     @property
@@ -111,7 +112,7 @@ class CheckpointCoordinator:
         stages: int = 1,
         model: Consistency | None = None,
     ) -> None:
-        self._job, self._interval, self.exact, self._exchange_period, self._stages = (
+        self._job, self._interval, self.exact, self.exchange_period, self._stages = (
             job,
             every,
             exact,
@@ -120,6 +121,8 @@ class CheckpointCoordinator:
         )
         self._has_quorum = model is not None and isinstance(model.commit(1), Gather)
         self._has_bounded_lead = model is not None and model.BY_CLOCKS
+        self._cut_period = exchange_period  # cuts lie at multiples of it
+        self._can_cut_rounds = exact and model is not None and not (model.cadence.overlap or model.cadence.mix)
         self._hold: CheckpointHold | None = None
         self._expiries = 0  # attempts at the current checkpoint whose hold timed out
         self._postponed_for: tuple[int, int] | None = None  # (rank, clock) of a worker that must advance first
@@ -154,7 +157,7 @@ class CheckpointCoordinator:
     @property
     def has_shared_rounds(self) -> bool:
         """Whether workers have a common clock only at the ends of rounds of local steps."""
-        return self.exact and self._exchange_period > 1
+        return self.exact and self.exchange_period > 1
 
     @property
     def trails_departed_worker(self) -> bool:
@@ -241,6 +244,18 @@ class CheckpointCoordinator:
         if stops_job or self._attempt is None or not self._attempt.files:
             self.start()
 
+    def cut_open_round(self, now: float) -> None:
+        """Move the final cut from the end of a shared round to the next clock. Workers then save their local steps."""
+        self._now, attempt = now, self._attempt
+        if self._can_cut_rounds:
+            self._cut_period = 1
+            if (
+                attempt is not None
+                and self._awaited
+                and max(self._job.clocks().values(), default=0) + 1 < attempt.clock
+            ):
+                self.start()
+
     def close(self, abandon: bool = False) -> None:
         """Start no further attempt with workers. One in progress continues if all have captured, unless `abandon`."""
         self._is_closed, self._due_at, self._postponed_for = True, math.inf, None
@@ -320,15 +335,16 @@ class CheckpointCoordinator:
             latest[rank // self._stages] = max(latest.get(rank // self._stages, 0), reached)
         if self._has_bounded_lead:  # a pipeline could not reach a later clock while another is held
             latest = dict.fromkeys(latest, max(latest.values()))
-        step = self._exchange_period  # workers can save their state only at an exchange
+        step = self.exchange_period  # workers can save their state only at an exchange
         return {rank: _round_up(latest[rank // self._stages] + self._lead_clocks, step) for rank in clocks}
 
     def _next_cut(self, clock: int) -> int:
         """Return the earliest checkpoint clock from `clock` on: the first server exchange once an interval ends."""
-        previous_exchange = _round_up(clock, self._exchange_period) - self._exchange_period
-        cut = _round_up(_round_up(previous_exchange + 1, self._interval.clocks or 1), self._exchange_period)
+        step = self._cut_period
+        previous_exchange = _round_up(clock, step) - step
+        cut = _round_up(_round_up(previous_exchange + 1, self._interval.clocks or 1), step)
         period, origin = self._step_period  # prefer a cut between two batches
-        candidates = range(cut, cut + period * self._exchange_period, self._exchange_period)
+        candidates = range(cut, cut + period * step, step)
         return next((candidate for candidate in candidates if (candidate - origin) % period == 0), cut)
 
     def _announce_cut(self, clock_W: list[int]) -> None:

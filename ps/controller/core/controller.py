@@ -63,7 +63,7 @@ from ps.messages import (
     WorkerLost,
 )
 from ps.messages.outage import Dropped
-from ps.types import JOIN_AHEAD_MAX, Clock, PeerId, WorkerId, server_peer, worker_peer
+from ps.types import CONTROLLER, JOIN_AHEAD_MAX, Clock, PeerId, WorkerId, server_peer, worker_peer
 
 SUSPEND_THRESHOLD_S = 1.0  # a timer that fires this late indicates that the controller was suspended
 
@@ -327,18 +327,18 @@ class Controller:
         if self.checkpoints is not None:
             self.checkpoints.handle(message, self.context.now)
 
-    def _on_stop(self, _: PeerId, stop: Stop) -> None:
+    def _on_stop(self, sender: PeerId, stop: Stop) -> None:
         if stop.failed:
             self.shutdown.fail(stop.reason)
         else:
-            self._stop_at_cut(StopRequest(stop.reason, False))
+            self._stop_at_cut(StopRequest(stop.reason, False), is_urgent=sender == CONTROLLER)  # unlike `client.stop`
 
-    def _stop_at_cut(self, request: StopRequest) -> None:
+    def _stop_at_cut(self, request: StopRequest, is_urgent: bool = True) -> None:
         if self.checkpoints is not None:
             self.lbfgs.stop_early()  # an L-BFGS call is a single clock that may take hours
         if self.first_clock_at is None and self.checkpoints is not None and not self.lbfgs.has_run:
             self.context.stop(*request)  # there is nothing to save yet
-        self.shutdown.stop_at_cut(request)
+        self.shutdown.stop_at_cut(request, is_urgent)
 
     def _on_follower_status(self, _: PeerId, status: FollowerStatus) -> None:
         if status.in_sync:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, cast
@@ -92,6 +92,7 @@ class DataProgress:
         self._is_lockstep = model.waits_for_clocks
         self.records: dict[str, DatasetRecord] = {}
         self.warnings: list[str] = []  # for the run's summary
+        self.unsent_until = -1  # the clock in mid-round at which the workers resumed with their unsent local steps
         self._keys = count(1)
         self._open_rounds: dict[int, int] = {}  # by lost rank: its last clocks that reached only some fragments
         self._opened_at: dict[int, int] = {}  # by rank: the clock at which its process first opened a dataset
@@ -168,7 +169,13 @@ class DataProgress:
             is_replaced: Another process will continue at its clock.
             has_left: It shut down gracefully, so it has skipped to the end of its round of local steps.
         """
-        was_awaited = self.awaits_cursor(rank)
+        was_awaited, stretch = self.awaits_cursor(rank), self._cadence.stretch
+        is_first_round = self._context.members[rank].clock // stretch == self.unsent_until // stretch
+        if is_first_round and not (is_replaced or has_left):
+            self.warnings.append(
+                f"Worker {rank} was lost in the round in which the job resumed. If the job continued without it, its "
+                f"{self.unsent_until % stretch} local steps from before the checkpoint are missing."
+            )
         for record in self.records.values():
             if rank not in record.opened and not was_awaited:
                 record.lease_keys.pop(rank, None)  # it belongs to an earlier process of this rank
@@ -442,6 +449,20 @@ class DataProgress:
             rows.append({"name": record.name, **totals, "repeated": counts["repeated"] + record.repeated})
         return rows
 
+    def can_resume_apart(self, ranks: Collection[int], exited: Collection[int]) -> bool:
+        """Return whether ranks that share rounds can each resume at their own clock, with the streams that they had.
+
+        A new split needs a common clock, and so do the stages of a pipeline.
+
+        Args:
+            exited: Those of the ranks that have reported their clock on exit, so that it matches their cursor.
+        """
+        return self._stages == 1 and all(
+            not record.is_stale and record.static.participants == sorted(ranks) == sorted(exited)
+            for record in self.records.values()
+            if record.static is not None
+        )
+
     def to_json(self) -> dict[str, Any]:
         """Return the records for a checkpoint manifest. The workers' files add their cursors at the cut."""
         return {
@@ -451,8 +472,15 @@ class DataProgress:
             for name, record in self.records.items()
         }
 
-    def restore(self, saved: Mapping[str, Any], positions: Mapping[tuple[str, int], Mapping[str, Any]]) -> None:
-        """Restore the result of `to_json`, advanced by each saved worker's position by (dataset, rank)."""
+    def restore(
+        self, saved: Mapping[str, Any], positions: Mapping[tuple[str, int], Mapping[str, Any]], is_apart: bool = False
+    ) -> None:
+        """Restore the result of `to_json`, advanced by each saved worker's position by (dataset, rank).
+
+        Args:
+            is_apart: The workers resume at different clocks.
+        """
+        self._has_common_clock &= not is_apart
         for name, data in saved.items():
             fields = {key: data[key] for key in STORED_FIELDS}
             fields["seeds"] = list(map(tuple, data["seeds"]))

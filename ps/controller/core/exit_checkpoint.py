@@ -15,7 +15,9 @@ from ps.messages.final_checkpoint import ExitState, FinalCutTaken
 from ps.types import PeerId
 
 Cause = Literal["finished", "stop", "error"]  # "stop" includes the loss of workers, and "error" is a script's
+Result = Literal["written", "unchanged", "failed"]
 ATTEMPTS_MAX = 3  # a failover, a controller restart or a storage error can interrupt an attempt
+ROUNDS_APART = 2  # workers that end together are in the same round of local steps, or in adjacent ones
 RECENT_LOSS_S = 60.0  # a worker that was dropped earlier than this before the last one is no longer part of the job
 
 
@@ -29,6 +31,8 @@ class ExitCheckpoint:
         self._attempts = 0
         self._cause: Cause = "stop"
         self._is_lockstep = self._keeps_open_rounds = False
+        self._round_clocks = 1  # between two exchanges of workers that share their rounds
+        self._saved_clock = -1  # the highest clock in the job's newest checkpoint
         self._reports: dict[int, FinalCutTaken | None] = {}  # by shard
         context.worker_handlers[ExitState] = self._on_exit_state
         context.peer_handlers[FinalCutTaken] = self._on_cut_taken
@@ -57,17 +61,22 @@ class ExitCheckpoint:
             self._data.on_process_lost(rank, is_replaced=True)
             self._context.announce_loss(rank, keeps_open_rounds, self._data.awaits_cursor(rank))
 
-    def advance(self, checkpoints: CheckpointCoordinator, cause: Cause) -> Literal["written", "failed"] | None:
+    def advance(self, checkpoints: CheckpointCoordinator, cause: Cause) -> Result | None:
         """Start or repeat the attempt if necessary. Return the result once there is one."""
         if checkpoints.is_busy:
             return "failed" if checkpoints.is_finalizer_stalled(self._context.now) else None
         if self._attempt is not None and checkpoints.last is self._attempt:
             return "written"
+        if self._attempt is not None and self._attempt.is_redundant:
+            return "unchanged"
         if self._attempts == ATTEMPTS_MAX or (self._attempt is not None and self._attempt.is_hopeless):
             return "failed"
         for rank in sorted(self._members) if not self._keeps_open_rounds else ():
             self._context.announce_loss(rank, wait=False)  # every round that a worker has finished is then committed
         self._attempts, self._cause, self._is_lockstep = self._attempts + 1, cause, checkpoints.exact
+        self._round_clocks = checkpoints.exchange_period if checkpoints.exact else 1
+        saved = checkpoints.resumed_clocks if checkpoints.last is None else checkpoints.last.clocks
+        self._saved_clock = max(saved.values(), default=-1)
         self._attempt, shards = checkpoints.start_without_workers(self._context.now)
         self._reports = dict.fromkeys(shards)
         return "failed" if self._attempt is None else None
@@ -95,9 +104,14 @@ class ExitCheckpoint:
             rank: min(report.clock_W[rank] if rank < len(report.clock_W) else 0 for report in reports)
             for rank in self._saved_ranks()
         }
+        attempt.clocks = finished
         if self._is_lockstep:
-            attempt.clock = min(report.committed for report in reports)
-        attempt.clocks = dict.fromkeys(finished, attempt.clock) if self._is_lockstep else finished
+            attempt.clock = committed = min(report.committed for report in reports)
+            attempt.clocks = {
+                rank: min(clock, committed) if self._round_clocks > 1 else committed for rank, clock in finished.items()
+            }
+            # The newest checkpoint may hold local steps that the workers have taken with them.
+            attempt.is_redundant = committed <= self._saved_clock and self._cause != "finished"
         is_whole = all(report.is_whole for report in reports)
         is_exact = not self._is_lockstep or (is_whole and len({report.committed for report in reports}) == 1)
         if self._is_lockstep and not self._keeps_open_rounds and self._cause != "finished":
@@ -111,22 +125,30 @@ class ExitCheckpoint:
                 is_exact = False
             if rank in self._states and self._states[rank].name:
                 ending.files[rank] = self._states[rank].name, self._states[rank].clock
-        ending.is_exact, ending.trained_clocks = is_exact, self._trained_clocks(attempt.clocks)
+        trained = self._trained_clocks(attempt.clocks)
+        on_servers = dict.fromkeys(finished, attempt.clock) if self._is_lockstep else finished
+        ending.is_exact, ending.trained_clocks = is_exact, {} if trained == on_servers else trained
 
     def _trained_clocks(self, clocks: dict[int, int]) -> dict[int, int]:
-        """Return the clocks that the scripts reached, or an empty dict if they are the servers' `clocks`.
+        """Return the clock at which each script resumes, given the servers' `clocks`.
 
         A worker that closes in mid-round sends its local steps at once, which moves its clock to the end of the round.
         """
-        trained = clocks.copy()
-        for rank, clock in clocks.items():
-            if (state := self._current_state(rank)) is not None and state.clock > state.trained_clock:
-                trained[rank] = min(clock, state.trained_clock)
-            elif state is not None and self._is_lockstep:
-                trained[rank] = min(clock, state.clock)
-        if self._is_lockstep:
-            trained = dict.fromkeys(trained, max(trained.values(), default=0))
-        return {} if trained == clocks else trained
+        states = {rank: state for rank in clocks if (state := self._current_state(rank)) is not None}
+        trained = clocks | {
+            rank: min(clocks[rank], state.trained_clock)
+            for rank, state in states.items()
+            if self._is_lockstep or state.clock > state.trained_clock
+        }
+        if not self._is_lockstep:
+            return trained
+        fastest = max(trained.values(), default=0)
+        recent = {
+            rank: clock for rank, clock in trained.items() if clock >= fastest - ROUNDS_APART * self._round_clocks
+        }
+        if self._round_clocks == 1 or not self._data.can_resume_apart(recent.keys(), recent.keys() & states.keys()):
+            return dict.fromkeys(trained, fastest)
+        return dict.fromkeys(trained, min(recent.values())) | recent  # the job had continued without the others
 
     def _saved_ranks(self) -> list[int]:
         """Return the ranks that belong to the job. As in any checkpoint, the others resume like new workers."""

@@ -3,6 +3,9 @@
 A graceful stop first lets the workers reach a cut, and tells them to stop only once all have captured their state, so
 they stop exactly at the checkpoint. In every other case the servers write the checkpoint after the workers have gone;
 see `ps.controller.core.exit_checkpoint`.
+
+A shared round of local steps can take longer than a preemption notice. An urgent stop therefore waits only briefly for
+its end, then cuts it at a common clock, and finally stops the workers wherever they are.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from ps.types import PeerId, worker_peer
 
 FINALIZE_POLL_S = 0.05  # polling interval while a checkpoint's manifest is written in the background
 STOP_WAIT_S = 10.0  # time to reach the cut, or to exit after a failure; schedulers often kill 30 s after SIGTERM
+ROUND_WAIT_S = 5.0  # additional time in which an urgent stop waits for the end of a shared round
 
 FinalState = Literal["pending", "written", "unchanged", "failed"]
 
@@ -47,6 +51,8 @@ class Shutdown:
         self._cause: Cause = "stop"
         self._is_ending = self._has_told_workers = self._has_dropped = self._was_busy = False
         self._cut_deadline = -math.inf  # until then, the stop waits for the cut
+        self._is_urgent = False
+        self._round_deadline = math.inf  # until then, an urgent stop waits for the end of the round
         self._exit_deadline = math.inf  # until then, the final checkpoint waits for running workers
         self._write_deadlines: dict[PeerId, float] = {}  # of the peers that have reported a write
         self._result: FinalState | None = None  # of the checkpoint without workers, once that is decided
@@ -74,22 +80,36 @@ class Shutdown:
 
     # Events
 
-    def stop_at_cut(self, request: StopRequest) -> None:
-        """Stop the job once its workers have captured a final checkpoint. An earlier request takes precedence."""
-        if self.checkpoints is None:
+    def stop_at_cut(self, request: StopRequest, is_urgent: bool = True) -> None:
+        """Stop the job once its workers have captured a final checkpoint. An earlier request takes precedence.
+
+        Args:
+            is_urgent: The processes may soon be killed, so the stop must not wait for a long round.
+        """
+        checkpoints, now = self.checkpoints, self._context.now
+        if checkpoints is None:
             self._context.stop(*request)
-        elif self.request is None and not self.is_ending:
-            self.request, self._cut_deadline = request, self._context.now + self._cut_wait_s(self.checkpoints)
-            self.checkpoints.request_final(self._context.now, stops_job=True)
+            return
+        if self.request is None and not self.is_ending:
+            self.request, self._cut_deadline = request, now + self._cut_wait_s(checkpoints)
+            checkpoints.request_final(now, stops_job=True)
+        if is_urgent and checkpoints.has_shared_rounds and not self._is_urgent and now < self._cut_deadline:
+            self._is_urgent, self._round_deadline = True, now + ROUND_WAIT_S
+            self._cut_deadline = self._round_deadline + STOP_WAIT_S
 
     def _cut_wait_s(self, checkpoints: CheckpointCoordinator) -> float:
         """Return how long workers may take to reach the cut, or in a shared round to take their next step."""
         return max(STOP_WAIT_S, self._timeout_s) if checkpoints.has_shared_rounds else STOP_WAIT_S
 
     def on_clock(self) -> None:
-        """Keep waiting for a shared round that advances: workers that stopped at once would be at different clocks."""
+        """Keep waiting for a shared round that advances, unless the stop is urgent."""
         checkpoints, now = self.checkpoints, self._context.now
-        if checkpoints is not None and checkpoints.has_shared_rounds and now < self._cut_deadline:
+        if (
+            checkpoints is not None
+            and checkpoints.has_shared_rounds
+            and not self._is_urgent
+            and now < self._cut_deadline
+        ):
             self._cut_deadline = now + self._cut_wait_s(checkpoints)
 
     def fail(self, reason: str, culprit: PeerId | None = None, is_script_error: bool = False) -> None:
@@ -129,9 +149,8 @@ class Shutdown:
             return math.inf
         if self._was_busy:  # the finalizer runs in another thread, so its end is no event
             return self._context.now + FINALIZE_POLL_S
-        deadline = (
-            self._cut_deadline if self.request is not None and not self._has_told_workers else self._workers_deadline
-        )
+        awaits_cut = self.request is not None and not self._has_told_workers
+        deadline = min(self._round_deadline, self._cut_deadline) if awaits_cut else self._workers_deadline
         return min(deadline if deadline > self._context.now else math.inf, self.checkpoints.next_timer())
 
     def advance(self) -> None:
@@ -156,6 +175,9 @@ class Shutdown:
         """Pass the request on once the workers are at the cut, or cannot be waited for any longer."""
         context, checkpoints = self._context, self.checkpoints
         assert checkpoints is not None
+        if context.now >= self._round_deadline:
+            self._round_deadline = math.inf
+            checkpoints.cut_open_round(context.now)
         if (checkpoints.is_capturing or checkpoints.trails_departed_worker) and context.now < self._cut_deadline:
             return
         self._has_told_workers = True

@@ -33,6 +33,7 @@ class CheckpointReader:
     def __init__(
         self, store: CheckpointStore, manifest: Manifest, workers: int, config: RunConfig | None = None
     ) -> None:
+        manifest = manifest.for_workers(workers)
         self._reader_of: dict[int, CheckpointFileReader] = {}
         self._metadata: dict[int, str] = {}
         self._final_clocks: dict[int, int] | None = None  # under quorum: by rank of the finished workers
@@ -63,7 +64,7 @@ class CheckpointReader:
         self._final_clocks = None if self._final_clocks is None else {}
         state.ahead = [push for push in state.ahead if repeats_step and push[1] in manifest.clocks]
         if is_lockstep(model) and (keeps_versions or not repeats_step):
-            _renumber_rounds(state, manifest.clock, model)
+            _renumber_rounds(state, state.clock_W, model)
             return
         for slice_id, saved_W in self._saved_clocks.items():
             if isinstance(model.commit(1), Gather):
@@ -143,22 +144,23 @@ def _convert_rounds(state: ResumeState, manifest: Manifest, old: Consistency, ne
             f"asynchronous model can reconcile. Resume with {manifest.config['consistency']} first, and switch after "
             "its next checkpoint."
         )
-    if is_lockstep(new):
-        state.clock_W = [manifest.clock] * len(state.clock_W)
-    _renumber_rounds(state, manifest.clock, new)
+    common_W = [manifest.clock] * len(state.clock_W)
+    if is_lockstep(new) and not is_lockstep(old):
+        state.clock_W = common_W
+    _renumber_rounds(state, state.clock_W if is_lockstep(new) else common_W, new)
 
 
-def _renumber_rounds(state: ResumeState, clock: int, model: Consistency) -> None:
-    """Put every slice at the version that a synchronous model has at `clock`."""
+def _renumber_rounds(state: ResumeState, clock_W: list[int], model: Consistency) -> None:
+    """Put every slice at the slowest worker's version. Those in a later round have nothing to add to the open one."""
     decision = model.commit(1)
     assert isinstance(decision, Gather)
     state.ahead, ids = [], list(state.version_and_steps)
     for slice_id, shift in zip(ids, model.cadence.shift_E(np.array(ids, np.int64)).tolist(), strict=True):
         state.version_and_steps[slice_id] = (
-            (clock + shift) // decision.clocks,
+            (min(clock_W) + shift) // decision.clocks,
             state.version_and_steps[slice_id][1],
         )
-        state.slice_clocks[slice_id] = [clock] * len(state.clock_W)
+        state.slice_clocks[slice_id] = clock_W.copy()
 
 
 def _is_beyond_workers(state: ResumeState, manifest: Manifest) -> bool:

@@ -26,7 +26,7 @@ class PullTracker(WorkerProgress):
         super().__init__(model, shards, updates_cache)
         self.rank, self.incarnation = WorkerId(rank), incarnation
         self.lr, self.rate = 0.0, 1.0
-        self.skips_gate = False  # pulls claim clock 0, so that no staleness bound blocks them
+        self.pull_clock_max: int | None = None  # pulls claim at most this clock, so that no gate blocks them
         self.late_clock = -1  # last clock whose tick missed a round on some shard
         self.progress_at = 0.0  # when a payload last advanced in either direction
         self.pulls: dict[int, PullEntry] = {}
@@ -43,7 +43,8 @@ class PullTracker(WorkerProgress):
         With version-keyed rounds, a tick counts only toward the rounds whose versions the worker knows. A clock's
         first pull therefore also fetches the versions of all other slices.
         """
-        entry = PullEntry(self._take_id(), Clock(0) if self.skips_gate else self.reported_clock, {}, slice_ids)
+        clock = self.reported_clock if self.pull_clock_max is None else min(self.reported_clock, self.pull_clock_max)
+        entry = PullEntry(self._take_id(), Clock(clock), {}, slice_ids)
         if self.exact_slices:
             self._exact_pulls[entry.id] = self.exact_slices
             self.pulled_exact |= self.exact_slices.intersection(slice_ids)

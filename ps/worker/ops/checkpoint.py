@@ -90,8 +90,13 @@ class WorkerCheckpointer:
 
     @property
     def is_due(self) -> bool:
-        """Whether to capture state now: the requested clock is reached, and the last tick sent the pending updates."""
+        """Whether to capture state now: the requested clock is reached, and the last tick sent the pending updates.
+
+        Only a final checkpoint may ask for a clock in mid-round, and then holds the unsent local steps.
+        """
         session, request = self._worker.session, self._request
+        if request is not None and request.clock % session.cadence.stretch:
+            return session.clock >= request.clock
         if request is None or session.clock % session.cadence.stretch or session.clock == self._pulled_clock:
             return False
         return session.clock == session.reported_clock and session.clock >= max(request.clock, 1)
@@ -205,8 +210,10 @@ class WorkerCheckpointer:
 
         if not is_decided():
             worker.reports.report(worker.driver.now(), force=True)
+            steps = worker.session.cadence.stretch  # that the slowest worker may have yet to take
+            timeout_s = min(steps * worker.config.timeout_s, worker.config.outage_s)
             with suppress(DeadlineError):
-                worker.wait(is_decided, worker.config.timeout_s, lambda: "the final checkpoint")
+                worker.wait(is_decided, timeout_s, lambda: "the final checkpoint")
             self._awaits_stop = False
 
     @property

@@ -19,7 +19,7 @@ SavedSlice = dict[str, Any]  # `values`; for an open round also `accumulator` an
 
 
 def capture_replica(worker: EventLoop) -> dict[str, SavedSlice]:
-    """Copy, by slice id, the local values that a pull would not reproduce. Call it right after an exchange."""
+    """Copy, by slice id, the local values that a pull would not reproduce. Call it right after a tick."""
     arrays, saved = worker.arrays, dict[str, SavedSlice]()
     if worker.session.cadence.carries != "delta":
         return saved

@@ -30,7 +30,7 @@ class ResumedJob:
         config = worker.config
         assert config.checkpoint_dir is not None
         self._worker, self._store = worker, CheckpointStore(config.checkpoint_dir)
-        self.manifest = CheckpointSeries(self._store).open(int(config.resume))
+        self.manifest = CheckpointSeries(self._store).open(int(config.resume)).for_workers(config.workers)
         self.model = consistency(self.manifest.config["consistency"])
         self.starts_job = worker.incarnation == 1 and worker.rank < config.workers
         self.removed = [rank for rank in sorted(self.manifest.workers) if rank >= config.workers]
@@ -48,9 +48,29 @@ class ResumedJob:
     @property
     def first_clock(self) -> int:
         """The clock at which this rank's first round began if that may be between two exchanges, and else 0."""
-        if have_same_rounds(self.model, self._worker.session.model) and not self.manifest.is_mid_round:
+        is_mid_round = self.manifest.is_mid_round or self.manifest.cuts_round
+        if have_same_rounds(self.model, self._worker.session.model) and not is_mid_round:
             return 0
         return self.manifest.clocks.get(self._worker.rank, self.manifest.clock)
+
+    @property
+    def slowest_clock(self) -> int:
+        """The lowest clock at which a worker has resumed."""
+        return min(self.manifest.clocks.get(rank, self.manifest.clock) for rank in range(self._worker.config.workers))
+
+    @property
+    def has_passed_barrier(self) -> bool:
+        """Whether a faster worker had reached this clock when the job ended, so that it will not wait here again."""
+        clocks, session = self.manifest.clocks.values(), self._worker.session
+        is_apart = "ending" in self.manifest.job and session.model.waits_for_clocks and min(clocks) < max(clocks)
+        return is_apart and session.clock <= max(clocks)
+
+    @property
+    def has_unsent_steps(self) -> bool:
+        """Whether this process must deliver the local steps in the checkpoint, because no other one has done so."""
+        worker, manifest = self._worker, self.manifest
+        is_restart = worker.rank < worker.config.workers and worker.session.clock == manifest.clock
+        return self.starts_job or (manifest.cuts_round and is_restart and worker.session.cadence.stretch > 1)
 
     def with_saved_layout(self, options: Mapping[str, Options]) -> dict[str, Options]:
         """Return the options with `frozen` as in the checkpoint, because it decides which parameters share a slice."""

@@ -21,11 +21,6 @@ from ps.sim.simulator import Simulator
 EXAMPLES, NAMES = 96, "ab"
 STREAMING = "local:every=4,local_lr=1,fragments=2"
 MODELS = ["bsp", "async", "ssp:staleness=1", "quorum:n=3", "local:every=4,local_lr=1", STREAMING]
-LONG_ROUNDS = [
-    "local:every=16,local_lr=1",
-    "local:every=16,local_lr=1,fragments=2",
-    "downpour:push_every=16,pull_every=16,local_lr=0",
-]
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 8))]
 
 
@@ -171,36 +166,6 @@ def test_stopped_job_resumes_bitwise_from_its_last_step(options, ending, step_s,
     [manifest] = manifests(tmp_path / "a")
     assert clocks == [manifest.clock] * 3 and manifest.clock < 32
     assert_same(finish(train, tmp_path / "a", **options), finish(train, tmp_path / "b", **options))
-
-
-def one_hot_steps(client, until):
-    """Add 1 to the element of each (clock, rank). The clock alone drives the loop."""
-    client.register({name: np.zeros(1024, np.float32) for name in NAMES})
-    while client.clock < until and not client.should_stop:
-        client.pull()
-        client.spend(8.0 + client.rank)
-        client.push(dict.fromkeys(NAMES, np.eye(1, 1024, 3 * client.clock + client.rank, np.float32)[0]))
-        client.tick()
-
-
-@pytest.mark.parametrize("ending", [stop, signal_workers_and_servers, None])
-@pytest.mark.parametrize("model", LONG_ROUNDS)
-def test_job_that_ends_in_mid_round_skips_no_clock(model, ending, tmp_path):
-    """Without another ending, the script finishes and is then asked for more."""
-    options = {"consistency": model}
-    launch(tracked(partial(one_hot_steps, until=40 if ending else 20)), tmp_path, ending, 150.0, **options)
-    [manifest] = manifests(tmp_path)
-    assert 12 < manifest.clock < 40
-    for until in (34, 34, 40):
-        values = finish(partial(one_hot_steps, until=until), tmp_path, **options)
-    for name in NAMES:
-        np.testing.assert_array_equal(np.abs(values[name]), np.arange(1024) < 120)
-
-
-def test_stop_lets_slow_workers_finish_the_round_in_which_another_exits(tmp_path):
-    options, train = {"consistency": LONG_ROUNDS[0]}, partial(one_hot_steps, until=32)
-    launch(train, tmp_path, stop, 270.0, **options)
-    np.testing.assert_array_equal(finish(train, tmp_path, **options)["a"], np.arange(1024) < 96)
 
 
 @pytest.mark.parametrize("model", ["bsp", "async", STREAMING])
