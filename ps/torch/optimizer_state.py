@@ -26,6 +26,7 @@ from ps.torch.checkpoint_state import (
     optimizer_state,
 )
 from ps.torch.optimizer_map import group_lr
+from ps.torch.phase_changes import FrozenParameters, check_added_groups
 from ps.torch.scheduler_tracking import (
     GROUP_SETTINGS,
     SchedulerProgress,
@@ -59,6 +60,8 @@ class OptimizerState:
         self._restored_rates: list[float] | None = None
         self._first_rates: list[float] | None = None  # of the job's first step
         self._reported: set[str] = set()
+        self._frozen = FrozenParameters(name_of)
+        self._new_groups: dict[int, Plain] = {}  # by index: options of groups that appeared before a finished epoch
         self.add_groups()
         if client._worker.start_clock:  # a scheduler may step in finished epochs, which PyTorch would warn about
             optimizer._opt_called = optimizer.inner._opt_called = True
@@ -97,6 +100,7 @@ class OptimizerState:
         """Note the options of the optimizer's new groups, and restore those of groups that a saved state has."""
         first = len(self._configured)
         self._configured += [_as_configured(options) for options in group_options(self.optimizer)[first:]]
+        self._frozen.add(self.optimizer)
         if first and self._has_restored:
             self._restore_groups(first)
             self._restore_moments()
@@ -156,7 +160,7 @@ class OptimizerState:
         self._observe()
         schedulers = [tracked.state() for tracked in self._schedulers]
         groups = {"names": self._group_names(), "configured": self._configured.copy(), "first": self._first_rates}
-        return groups | {"schedulers": schedulers, "epoch": self._client._epoch}
+        return groups | {"schedulers": schedulers, "epoch": self._client._epoch, "requires_grad": self._frozen.state()}
 
     def _moment_bytes(self) -> int:
         moments = () if self.optimizer is None else self.optimizer.state.values()
@@ -202,12 +206,42 @@ class OptimizerState:
         if restorer is None or restorer.is_released:
             return
         if point is StepPoint.UPDATE:
+            self._check_groups()
             self._check_rates()
         if is_restore or not (self._has_restored and all(tracked.is_restored for tracked in self._schedulers)):
             self._has_restored = True
             self._restore_groups()
             self._restore_schedulers()
             self._restored_rates = self._rates
+        if is_restore and "schedule" in self._saved:
+            self._frozen.restore(self._saved["schedule"][0].get("requires_grad", {}))
+        self._hold_back_additions(point, restorer.knows_clock)
+
+    def _check_groups(self) -> None:
+        schedule, saved = self._saved.get("schedule", ({}, None))
+        if saved is not None and saved.clock <= self._client.clock and not saved.is_approximate:
+            check_added_groups(self._group_names(), schedule, self._client.clock)
+
+    def _hold_back_additions(self, point: StepPoint, knows_clock: bool) -> None:
+        """Keep the code after a finished epoch from advancing groups and schedulers that did not exist in it.
+
+        A script that changes phase by the clock does so before that epoch, because the clock is already at its end.
+        """
+        schedule, saved = self._saved.get("schedule", ({}, None))
+        if saved is None or saved.clock != self._client.clock or not self._client._is_epoch_empty:
+            for index, options in self._new_groups.items():
+                self.optimizer.param_groups[index].update(from_plain(options))
+            self._new_groups.clear()
+        elif point is StepPoint.EPOCH_END and self._schedulers:
+            for index, name in enumerate(self._group_names()):
+                if name not in schedule["names"] and "initial_lr" not in self.optimizer.param_groups[index]:
+                    self._new_groups[index] = self._configured[index]  # `add_param_group` came after the schedulers
+            for tracked in self._schedulers:
+                if not tracked.is_restored and knows_clock:
+                    self._report(
+                        f"{tracked.kind} is new, and the code after the last finished epoch may step it. If the script "
+                        "creates it by client.clock, use the epoch instead, which avoids that."
+                    )
 
     def end_setup(self) -> None:
         """Release the saved state."""

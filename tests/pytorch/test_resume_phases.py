@@ -1,0 +1,61 @@
+"""Resuming a script that unfreezes a layer in mid-run."""
+
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import ps
+from ps.torch import DistributedOptimizer, DistributedSampler
+
+STEPS_PER_EPOCH = 4
+
+
+def fine_tune(client, is_due, adds_group):
+    torch.manual_seed(0)
+    data = TensorDataset(torch.randn(8 * STEPS_PER_EPOCH, 6), torch.randn(8 * STEPS_PER_EPOCH, 1))
+    model = nn.Sequential(nn.Linear(6, 8).requires_grad_(False), nn.Tanh(), nn.Linear(8, 1))
+    sgd = torch.optim.SGD((model[2] if adds_group else model).parameters(), 0.05, momentum=0.9)
+    optimizer, sampler = DistributedOptimizer(sgd, model, client), DistributedSampler(data, client=client)
+    scheduler, is_unfrozen = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.7), False
+    for epoch in range(sampler.start_epoch, 5):
+        sampler.set_epoch(epoch)
+        if is_due(epoch, client.clock) and not is_unfrozen:
+            model[0].requires_grad_(is_unfrozen := True)
+            if adds_group:
+                optimizer.add_param_group({"params": model[0].parameters(), "lr": 0.02})
+        for x, y in DataLoader(data, 8, sampler=sampler):
+            optimizer.zero_grad()
+            nn.functional.mse_loss(model(x), y).backward()
+            optimizer.step()
+        scheduler.step()
+    return model.state_dict()
+
+
+def run_and_resume(folder, clock, train):
+    for options in ({"checkpoint_every": f"{clock}clocks", "checkpoint_keep": 9}, {"resume": "1"}):
+        with ps.LocalCluster(workers=1, seed=1, checkpoint_dir=str(folder), **options) as cluster:
+            yield cluster.run(train)[0]
+
+
+@pytest.mark.parametrize("clock", [8, 14, 16])
+@pytest.mark.parametrize(
+    ("is_due", "adds_group"),
+    [
+        (lambda epoch, clock: epoch == 2, False),
+        (lambda epoch, clock: epoch >= 2, True),
+        (lambda epoch, clock: clock >= 2 * STEPS_PER_EPOCH, True),
+    ],
+    ids=["requires_grad in one epoch", "group by epoch", "group by clock"],
+)
+def test_resumed_job_continues_its_phase_bitwise(is_due, adds_group, clock, tmp_path):
+    expected, resumed = run_and_resume(tmp_path, clock, partial(fine_tune, is_due=is_due, adds_group=adds_group))
+    torch.testing.assert_close(resumed, expected, rtol=0, atol=0)
+
+
+def test_group_that_the_script_does_not_add_again_is_refused(tmp_path):
+    train = partial(fine_tune, is_due=lambda epoch, clock: epoch == 2, adds_group=True)
+    with pytest.raises(ps.ConfigError, match=r"has not added the parameter group of '0\.weight' again"):
+        list(run_and_resume(tmp_path, 14, train))
