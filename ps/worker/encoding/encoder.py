@@ -67,6 +67,7 @@ class Encoder:
         self.memory: dict[int, Memory] = {}  # by slice; an uncompressed slice has an entry only while it has a residual
         self.has_stateful_optimizer = False  # whether the run's optimizer has state, such as momentum
         self.stateful_overrides: dict[int, bool] = {}  # the same, for slices with an optimizer override
+        self.limit: float | None = None  # larger elements are sure to be clipped by the servers
         self._codec: dict[int, Codec | None] = {}
         self._needs_dense: set[int] = set()  # slices whose factored push was rejected
 
@@ -89,7 +90,10 @@ class Encoder:
             return EncodedFrame(RAW, self._with_residual(slice_id, grad))
         rows, columns = self._shape(slice_id)
         frame = self.pool.take("uint8", codec.bytes_max(rows, columns))
-        length = codec.encode(grad.array, memory, frame.array)
+        values_N = grad.array
+        if self.limit is not None and uses_rotation(codec):  # an outlier would stay in the residual of its whole block
+            values_N = np.clip(values_N, -self.limit, self.limit)
+        length = codec.encode(values_N, memory, frame.array)
         try:
             codec.check(frame.array[:length], rows, columns)
         except FrameError as error:  # gradient plus residual overflowed, although each was finite

@@ -116,3 +116,42 @@ def test_each_codec_is_reported_once_for_the_scripts_optimizer(capsys):
 
 def test_codec_that_encodes_nothing_is_not_reported(capsys):
     assert printed_warnings(capsys, 8, ps.Options(), compression="sign") == []
+
+
+@pytest.mark.parametrize(
+    ("codec", "initial", "is_reported"),
+    [
+        ("onebit", np.tril(np.ones((64, 64))), True),
+        ("int8", np.tril(np.ones((64, 64))), False),
+        ("onebit", np.zeros((64, 64)), False),
+        ("onebit", np.outer(np.arange(64) % 2, np.ones(64)), False),
+    ],
+    ids=["pruned", "int8", "zero-initialized", "unused rows"],
+)
+def test_pruned_matrix_is_reported_exactly_if_its_zeros_would_move(codec, initial, is_reported, capsys):
+    mask, random = initial != 0, np.random.default_rng(0)
+
+    def train(client):
+        client.register({"w": initial.astype(np.float32)})
+        for _ in range(3):
+            client.push_pull({"w": (mask * random.normal(size=mask.shape)).astype(np.float32)})
+
+    with ps.LocalCluster(workers=1, seed=1, compression=codec) as cluster:
+        cluster.run(train)
+        assert cluster.pull()["w"][~mask].any() == is_reported
+    assert ("'w' looks pruned" in capsys.readouterr().err) == is_reported
+
+
+def test_clipped_outlier_does_not_stay_in_the_residual():
+    target = np.random.default_rng(0).normal(size=(32, 64)).astype(np.float32)
+
+    def train(client):
+        w = client.register({"w": np.zeros_like(target)})["w"]
+        for clock in range(150):
+            grad = w - target
+            grad[3, 5] += 1e20 * (clock == 20)
+            w = client.push_pull({"w": grad})["w"]
+
+    with ps.LocalCluster(workers=2, seed=1, compression="onebit", optimizer="sgd:lr=0.1", clip_value=1) as cluster:
+        cluster.run(train)
+        np.testing.assert_allclose(cluster.pull()["w"], target, atol=0.05)
