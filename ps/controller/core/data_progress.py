@@ -59,6 +59,7 @@ class DatasetRecord:
     next_epochs: dict[int, int] = field(default_factory=dict)  # the epoch of each rank's next batch, as last reported
     dropped: set[int] = field(default_factory=set)  # data ranks whose stream no worker will continue
     step_period: tuple[int, int] = (1, 0)  # clocks per batch, and a clock at which a batch began
+    round_starts: dict[int, int] = field(default_factory=dict)  # by rank: cursors before the restored unsent steps
     lease_keys: dict[int, int] = field(default_factory=dict)
     suspended: set[int] = field(default_factory=set)  # ranks whose replacement will continue their stream
     joiners: dict[int, int] = field(default_factory=dict)  # rank -> clock, for those without a place in the split
@@ -169,13 +170,7 @@ class DataProgress:
             is_replaced: Another process will continue at its clock.
             has_left: It shut down gracefully, so it has skipped to the end of its round of local steps.
         """
-        was_awaited, stretch = self.awaits_cursor(rank), self._cadence.stretch
-        is_first_round = self._context.members[rank].clock // stretch == self.unsent_until // stretch
-        if is_first_round and not (is_replaced or has_left):
-            self.warnings.append(
-                f"Worker {rank} was lost in the round in which the job resumed. If the job continued without it, its "
-                f"{self.unsent_until % stretch} local steps from before the checkpoint are missing."
-            )
+        was_awaited = self.awaits_cursor(rank)
         for record in self.records.values():
             if rank not in record.opened and not was_awaited:
                 record.lease_keys.pop(rank, None)  # it belongs to an earlier process of this rank
@@ -237,10 +232,22 @@ class DataProgress:
         for record in self.records.values():
             if is_unknown and rank in record.suspended and self._stages == 1:
                 record.joiners[rank] = 0
+            if finished <= self.unsent_until and (rank not in record.suspended or self._context.stopped is not None):
+                self._return_unsent(record, rank)
             self._record_loss(record, rank, complete, _extrapolate_cursors(history, touched), touched > finished)
         self._on_cursor_known(rank)
         for record in self.records.values():
             self._advance(record)
+
+    def _return_unsent(self, record: DatasetRecord, rank: int) -> None:
+        """Take back the batches of the local steps that a lost worker had restored, but never sent."""
+        if record.static is None or (start := record.round_starts.pop(rank, None)) is None:
+            return
+        share = record.static.shares[rank // self._stages]
+        if start >= share.stream.base and self._stages == 1:
+            share.cursor = record.cursors[rank] = start
+        else:
+            self.warnings.append(f"Worker {rank} was lost before it had sent the local steps in the checkpoint.")
 
     def _record_loss(
         self,
@@ -491,6 +498,7 @@ class DataProgress:
             if name in self.records and (static := self.records[name].static) is not None:
                 share = static.shares[rank // self._stages]
                 share.cursor = position["cursor"]
+                self.records[name].round_starts[rank] = position.get("round_start", -1)
                 share.skipped = union([*share.skipped, *map(tuple, position["skipped"])])
 
 

@@ -177,7 +177,8 @@ class Shutdown:
         assert checkpoints is not None
         if context.now >= self._round_deadline:
             self._round_deadline = math.inf
-            checkpoints.cut_open_round(context.now)
+            if all(record.static is not None for record in self._data.records.values()):  # leases cannot be taken back
+                checkpoints.cut_open_round(context.now)
         if (checkpoints.is_capturing or checkpoints.trails_departed_worker) and context.now < self._cut_deadline:
             return
         self._has_told_workers = True

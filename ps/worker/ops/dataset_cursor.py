@@ -87,7 +87,8 @@ class Datasets(dict[str, "DatasetStream"]):
         """Return the position in each statically sharded dataset, for a checkpoint."""
         started = {name: data for name, data in self.items() if data.stream.pieces}
         return {
-            name: {"cursor": data.cursor, "skipped": list(map(list, data.skipped))} for name, data in started.items()
+            name: {"cursor": data.cursor, "skipped": list(map(list, data.skipped)), "round_start": data.round_start}
+            for name, data in started.items()
         }
 
 
@@ -97,6 +98,7 @@ class DatasetStream:
     Attributes:
         cursor: The batches below this index are part of the updates so far. For a leased dataset, it counts examples.
         started: The batches below this index have been handed to the script, so a re-split leaves them alone.
+        round_start: The cursor at the latest exchange with the servers, or -1 if this process has not seen one.
         on_update: Called before each update of the script, to advance the cursor.
         is_mid_batch: The last clock did not complete its batch, so a checkpoint should wait if it can.
         loop_end_clock: The clock in which the script left its loop over this dataset, or infinity until then.
@@ -109,6 +111,7 @@ class DatasetStream:
         self.stream = Stream()
         self.assignment: DataAssignment | None = None
         self.cursor = self.started = 0
+        self.round_start = -1
         self.skipped: Spans = []
         self.first_epoch: int | None = None  # the reply to `query_epoch`
         self.pace: Pace | None = None
@@ -206,6 +209,8 @@ class DatasetStream:
         assert self.assignment is not None
         worker, session = self._worker, self._worker.session
         if session.clock != self._updated_at:
+            if not session.clock % session.cadence.stretch:
+                self.round_start = self.cursor
             # The first clock's cursor is left out, because it may count batches that the loop has only fetched ahead.
             if self._updated_at > worker.start_clock and not session.clock % session.cadence.stretch:
                 self._exchanged.append((session.clock - 1, self.cursor))

@@ -174,3 +174,11 @@ def test_slow_worker_does_not_wait_at_a_barrier_that_a_fast_one_had_passed(model
     launch(train, tmp_path, stop, 16.5 * 12, consistency=model)
     assert min(manifests(tmp_path)[-1].clocks.values()) < 20 <= max(manifests(tmp_path)[-1].clocks.values())
     assert set(np.abs(finish(train, tmp_path, consistency=model)["a"][:120])) == {3}
+
+
+def test_others_repeat_the_saved_steps_of_a_worker_that_is_dropped_in_the_resumed_round(tmp_path):
+    train = partial(epochs_with_barriers, log={}, pace=PACES["equal"])
+    launch(train, tmp_path, stop, 36.0, consistency=LOCAL)
+    assert manifests(tmp_path)[-1].cuts_round
+    launch(train, tmp_path, lambda sim: sim.kill_worker(1), 3.0, consistency=LOCAL)
+    assert set(np.abs(finish(train, tmp_path, consistency=LOCAL)["a"][:120])) == {3}
