@@ -54,7 +54,7 @@ class CheckpointStateMixin(ClientBase):
         self._sharing = StateSharing(worker, self._transfer, self._states)
         self._restoring: SavedState | None = None  # the saved state of the entry that is being restored
         if worker.start_clock:
-            self._start_restoring()
+            self._start_restoring(self._resumed)
         self._step_point: StepPoint | None = None  # the point at which state is being captured or restored
         self._in_setup, self._is_idle = True, False
         self._epoch_end_clock = -1  # the last clock in which a sampler reached the end of an epoch
@@ -71,9 +71,14 @@ class CheckpointStateMixin(ClientBase):
         if worker.resumed_job is not None:
             self._resumed[RESIDUALS] = worker.resumed_job.merge_residuals(RESIDUALS, self._resumed.get(RESIDUALS, {}))
 
-    def _start_restoring(self) -> StateRestorer:
-        sources = StateSources(self._worker, self._transfer, self._resumed)
-        self._restorer = StateRestorer(self._worker, sources, self._states, self._restore)
+    def _start_restoring(
+        self, resumed: dict[str, Any], states: Mapping[str, StateEntry] | None = None
+    ) -> StateRestorer:
+        """Create the restorer, and restore `states` if the script has already registered them."""
+        sources = StateSources(self._worker, self._transfer, resumed)
+        self._restorer = StateRestorer(self._worker, sources, self._states if states is None else states, self._restore)
+        for name in states or ():
+            self._restorer.on_register(name)
         return self._restorer
 
     def _outdate_state(self) -> None:
@@ -83,13 +88,8 @@ class CheckpointStateMixin(ClientBase):
     def _catch_up(self) -> None:
         """After a rejoin, restore the replicated state from a peer in the next step, as a new worker does."""
         self._has_outdated_state, self._in_setup, self._last_setup_point = False, True, None
-        states = {name: entry for name, entry in self._states.items() if entry.replicated}
-        self._restorer = StateRestorer(
-            self._worker, StateSources(self._worker, self._transfer, {}), states, self._restore
-        )
-        self._restorer.uses_data = self._restorer.knows_clock = True  # the script's loop has not started over
-        for name in states:
-            self._restorer.on_register(name)
+        restorer = self._start_restoring({}, {name: entry for name, entry in self._states.items() if entry.replicated})
+        restorer.uses_data = restorer.knows_clock = True  # the script's loop has not started over
 
     def register_state(
         self,

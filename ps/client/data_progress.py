@@ -60,10 +60,7 @@ class DatasetsMixin(TrainingMixin):
                     self._run_idle_clock(math.inf)
             # A worker that joined at clock 0 has no restorer, but needs a peer's state if it has idled since.
             if self._in_setup and self._restorer is None and self._worker.joins_late and self.clock:
-                restorer = self._start_restoring()
-                restorer.uses_data = True
-                for state_name in self._states:
-                    restorer.on_register(state_name)
+                self._start_restoring(self._resumed, self._states).uses_data = True
             return data
 
     def _finish_round_after_rejoin(self) -> None:

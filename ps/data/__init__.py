@@ -91,7 +91,7 @@ def _batches(rows: tuple[RowGetter, ...], client: Client, name: str, spec: Datas
             _check_start(client, data, spec)
         while data is not None:
             yield from _stream_batches(rows, client, data, spec)
-            data = client._open_dataset(name, spec) if data.assignment is None else None  # after a rejoin
+            data = client._open_dataset(name, spec) if data.must_reopen else None
     finally:
         client._worker.datasets.end_loop(name)
 
@@ -131,7 +131,7 @@ def _warn_if_index_restarts(client: Client, restorer: StateRestorer) -> None:
 def _next_batch(client: Client, data: DatasetStream, current: StreamPass, epochs: int, epoch: int) -> Batch | None:
     """Hand out the next batch that has examples, or return None at the end. `epoch` is that of the previous batch."""
     with client.lock:
-        while not client.should_stop and data.await_assignment() and data.assignment is not None:
+        while not client.should_stop and data.await_assignment() and not data.must_reopen:
             batch = data.stream.batch_at(current.index)
             if epoch < batch.epoch and epoch < epochs:
                 client.epoch_done(min(batch.epoch, epochs) - 1)
@@ -153,7 +153,7 @@ def _next_batch(client: Client, data: DatasetStream, current: StreamPass, epochs
             else:  # too few examples were left for all workers
                 current.jump(current.index + 1, is_skip=False)
                 client._run_idle_clock(math.inf)
-        if data.assignment is not None:
+        if not data.must_reopen:
             current.reach(StepPoint.BATCH)
     return None
 
@@ -278,7 +278,7 @@ class LeasedBatches(Iterator[Any]):
                 self.examples, lambda epoch: shuffled(self.examples, self._data.seed(epoch), epoch)
             )
             yield from self._train()
-            if data.assignment is not None:
+            if not data.must_reopen:
                 self._client._reach_from_loop(StepPoint.BATCH)
                 return
             self._in_flight.clear()  # this worker has rejoined, and others have taken its leases
@@ -312,16 +312,16 @@ class LeasedBatches(Iterator[Any]):
                 self._enter_epoch(span[0] // self.examples)
                 self._current, self._began_at = span[1] - span[0], clock
                 yield batch
-                if self._data.assignment is None:
+                if self._data.must_reopen:
                     return
                 self._completed, self._current = self._completed + self._current, 0
                 self._clocks_taken = (*self._clocks_taken[-1:], client.clock - clock)
                 leases.computed(span, max(clock, client.clock - 1))  # the batch's last clock, if it took several
                 leases.observe(span[1] - span[0], client.busy_s - busy_start_s)
                 busy_start_s = client.busy_s
-                if client.should_stop or self._data.assignment is None:
+                if client.should_stop or self._data.must_reopen:
                     return
-            if self._data.assignment is None:
+            if self._data.must_reopen:
                 return
             if missing := len(self._in_flight):
                 raise ConfigError(
@@ -347,7 +347,7 @@ class LeasedBatches(Iterator[Any]):
 
     def _indices(self) -> Iterator[Array]:
         """Yield each batch's indices until no lease is available. A prefetching loader may run ahead of training."""
-        while self._data.assignment is not None and (span := self._leases.take(self._timeout_s)) is not None:
+        while not self._data.must_reopen and (span := self._leases.take(self._timeout_s)) is not None:
             batch = self._balance() if self._balanced else self.batch
             for start in range(*span, batch):
                 stop = min(start + batch, span[1])

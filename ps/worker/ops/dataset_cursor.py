@@ -80,7 +80,7 @@ class Datasets(dict[str, "DatasetStream"]):
 
     def accept_updates(self) -> None:
         """Stop discarding updates after a rejoin, unless a loop still holds a batch from before it."""
-        if not any(data.is_in_loop and data.assignment is None for data in self.values()):
+        if not any(data.is_in_loop and data.must_reopen for data in self.values()):
             self._worker.session.discards_until = 0
 
     def positions(self) -> dict[str, Any]:
@@ -147,6 +147,11 @@ class DatasetStream:
     def is_in_loop(self) -> bool:
         """Whether the script is iterating over this dataset."""
         return self.loop_end_clock == math.inf
+
+    @property
+    def must_reopen(self) -> bool:
+        """Whether this worker has no batches, because it has rejoined since it opened the dataset."""
+        return self.assignment is None
 
     def reset(self) -> None:
         """Forget this worker's batches, which others have taken over during an outage. The loop must open it again."""
