@@ -313,7 +313,8 @@ def worker_environment(
     """
     local_rank, local_size = (rank, size) if local is None else local
     rank_env = {"PS_RANK": rank, "PS_LOCAL_RANK": local_rank, "PS_SIZE": size, "PS_LOCAL_SIZE": local_size}
-    return {**env, **{name: str(value) for name, value in rank_env.items()}}
+    # Without PS_LEAVES, the worker would assume that it has no launcher.
+    return {"PS_LEAVES": "0", **env, **{name: str(value) for name, value in rank_env.items()}}
 
 
 def server_environment(env: Mapping[str, str], shard: int, folder: Path) -> dict[str, str]:
