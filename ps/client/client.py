@@ -44,7 +44,7 @@ class Client(LbfgsMixin, RefreshMixin, ExitStateMixin, P2PMixin):
         super().__init__(worker)
         self._leases: dict[str, DatasetLeases] = {}  # by dataset name
         self._diverged: set[str] = set()  # metrics whose last value was not finite
-        self.on_close: Callable[[], None] = lambda: None  # shuts down an embedded cluster
+        self.on_close: Callable[[], None] = lambda: None  # ends an embedded cluster, or the handling of SIGTERM
 
     # ---- job control ------------------------------------------------------------------------------------------------
 

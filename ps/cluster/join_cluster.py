@@ -25,6 +25,7 @@ import numpy as np
 from ps import wire
 from ps.client.client import Client
 from ps.client.reader import Reader
+from ps.cluster.exit_deadline import EXIT_CODE, ExitDeadline
 from ps.cluster.restart_in_place import Restarter
 from ps.cluster.worker_sigterm import SigtermHandler
 from ps.control.addresses import find_listening_address, is_loopback, join_address, split_address
@@ -48,7 +49,7 @@ from ps.worker.runtime import Worker
 log = logging.getLogger("ps")
 
 JOIN_S = HELLO_S + 15.0  # exceeds the controller's timeout, whose error names the missing peer
-LEAVES_VARIABLE = "PS_LEAVES"  # set by `psctl`: leave gracefully on SIGTERM; a value above 1 is the exit code
+LEAVES_VARIABLE = "PS_LEAVES"  # set by `psctl`. On SIGTERM, 0: die; 1: leave gracefully; more: and exit with that code
 LINKS_VARIABLE = "PS_LINKS"  # set by experiments to emulate slow links
 TCP = "tcp://"
 RESOLVER_THREADS = 8  # concurrent server address lookups
@@ -242,7 +243,7 @@ def join_worker(key: str | None = None) -> Client:
         ConfigError: A variable is invalid, or the controller rejected the connection.
         DeadlineError: The controller did not respond in time.
     """
-    rank = int_from_env("PS_RANK", -1)
+    rank, leaves = int_from_env("PS_RANK", -1), int_from_env(LEAVES_VARIABLE, -1)
     cluster_key = key_of_environment(key)
     probes = process_probes(cluster_key)
     driver = ClusterDriver(worker_peer(rank), cluster_key)
@@ -254,14 +255,36 @@ def join_worker(key: str | None = None) -> Client:
         driver.close()
         raise
     probes.mark_joined(worker_peer(client.rank), client._worker.metrics)
-    sigterm = SigtermHandler(client._worker, driver.transport.wake)
-    if (code := int_from_env(LEAVES_VARIABLE, 0)) > 1:
-        atexit.register(_set_exit_code, code, lambda: client._worker.is_leaving or sigterm.has_fired, os.getpid())
-    atexit.register(_close_at_exit, client, os.getpid())
-    if os.environ.get(LEAVES_VARIABLE):
-        sigterm.install()
+    if leaves < 0:
+        _handle_sigterm_without_launcher(client, driver)
+    elif leaves > 0:
+        _handle_sigterm_under_launcher(client, driver, leaves)
         driver.restarter = Restarter()
+    atexit.register(_close_at_exit, client, os.getpid())
     return client
+
+
+def _handle_sigterm_under_launcher(client: Client, driver: ClusterDriver, code: int) -> None:
+    sigterm = SigtermHandler(client._worker, driver.transport.wake)
+    if code > 1:
+        atexit.register(_set_exit_code, code, lambda: client._worker.is_leaving or sigterm.has_fired, os.getpid())
+    client.on_close = sigterm.close
+    sigterm.install()
+
+
+def _handle_sigterm_without_launcher(client: Client, driver: ClusterDriver) -> None:
+    """Leave gracefully, but keep what the sender expects of SIGTERM: the process ends, and with that signal's code."""
+    worker = client._worker
+
+    def is_finishing() -> bool:
+        is_job_stopping = worker.checkpointer.job_stops and not driver.disconnected.is_set()
+        return not sigterm.is_closed and (client._closed or is_job_stopping)
+
+    deadline = ExitDeadline(client.rank, client.config.timeout_s, is_finishing)
+    sigterm = SigtermHandler(worker, driver.transport.wake, deadline)
+    atexit.register(_set_exit_code, EXIT_CODE, lambda: sigterm.has_fired, os.getpid())
+    client.on_close = sigterm.close
+    sigterm.install()
 
 
 def join_reader(key: str | None = None) -> Reader:

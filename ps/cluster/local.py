@@ -323,6 +323,9 @@ def connect(role: str = "worker", *, key: str | None = None) -> Client | Reader:
     Without PS_CONTROLLER, start an embedded single-worker cluster and print a notice to stderr. Its options come from
     variables named after the `RunConfig` fields, such as PS_CONSISTENCY and PS_OPTIMIZER.
 
+    In a script that `psctl` has not started, connecting to PS_CONTROLLER from the main thread makes SIGTERM set
+    `client.should_stop` until the client is closed, unless the script has its own handler.
+
     Args:
         role: "worker" returns a `Client`, and "reader" returns a read-only `Reader`.
         key: Path of the cluster's key file. Defaults to PS_KEY. An embedded cluster ignores it.

@@ -57,6 +57,11 @@ class WorkerCheckpointer:
         """Whether the job takes checkpoints."""
         return self._writer is not None
 
+    @property
+    def job_stops(self) -> bool:
+        """Whether the controller has asked for the checkpoint at which the job stops."""
+        return self._job_stops
+
     def _on_request(self, sender: PeerId, body: CaptureState, buffers: Sequence[Array]) -> None:
         self._request, self.hold, self._awaits_stop = body, None, False
         if body.stops_job:
