@@ -22,7 +22,7 @@ from grpc import aio as aio
 SERVICE = "ps.control.v1.Control"
 FRAME_BYTES_MAX = HEADER_BYTES_MAX + (64 << 10)  # the largest message plus framing
 
-_COMMON_OPTIONS: tuple[tuple[str, int], ...] = (
+OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_send_message_length", FRAME_BYTES_MAX),
     ("grpc.max_receive_message_length", FRAME_BYTES_MAX),
     ("grpc.so_reuseport", 0),  # otherwise two controllers could bind the same port
@@ -33,11 +33,8 @@ _COMMON_OPTIONS: tuple[tuple[str, int], ...] = (
     # also the connection timeout, and connecting can take seconds on a slow link or a busy machine.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
-)
-# Only keepalive pings detect a dead host or a partition, also behind a tunnel on loopback. gRPC sends and answers them
-# in its own threads, so a script that holds the GIL is not mistaken for an outage.
-OPTIONS = (
-    *_COMMON_OPTIONS,
+    # Only keepalive pings detect a dead host or a partition, also behind a tunnel on loopback. gRPC sends and answers
+    # them in its own threads, so a script that holds the GIL is not mistaken for an outage.
     ("grpc.keepalive_time_ms", 2_000),
     ("grpc.keepalive_timeout_ms", 10_000),  # also applies to unacknowledged TCP data
     ("grpc.http2.ping_timeout_ms", 10_000),
@@ -47,22 +44,23 @@ OPTIONS = (
 
 
 def options(host: str) -> tuple[tuple[str, int], ...]:
-    """Return the gRPC options for connecting to, or listening on, `host`."""
+    """Return `OPTIONS`, which are the same for every host. Programs written for earlier releases call this."""
     return OPTIONS
 
 
 def channel(address: str, key: Key | None) -> grpc.Channel:
-    """Create a blocking channel to the controller at "host:port"."""
+    """Create a blocking channel to the controller at "host:port". Raise ConfigError if the address is malformed."""
+    split_address("controller", address)  # gRPC would only report that it is unreachable
     if key is None:
-        return grpc.insecure_channel(address, options=_channel_options(address))
-    return grpc.secure_channel(address, _client_credentials(key), options=(*_channel_options(address), _TARGET_NAME))
+        return grpc.insecure_channel(address, options=OPTIONS)
+    return grpc.secure_channel(address, _client_credentials(key), options=(*OPTIONS, _TARGET_NAME))
 
 
 def aio_channel(address: str, key: Key | None) -> aio.Channel:
     """Create an asyncio channel to the controller at "host:port"."""
     if key is None:
-        return aio.insecure_channel(address, options=_channel_options(address))
-    return aio.secure_channel(address, _client_credentials(key), options=(*_channel_options(address), _TARGET_NAME))
+        return aio.insecure_channel(address, options=OPTIONS)
+    return aio.secure_channel(address, _client_credentials(key), options=(*OPTIONS, _TARGET_NAME))
 
 
 async def dial(address: str, key: Key | None, renew_s: float) -> aio.Channel:
@@ -100,10 +98,6 @@ def add_port(server: aio.Server, address: str, key: Key | None) -> int:
 
 
 _TARGET_NAME = ("grpc.ssl_target_name_override", CERTIFICATE_NAME)
-
-
-def _channel_options(address: str) -> tuple[tuple[str, int], ...]:
-    return options(split_address("controller", address)[0])
 
 
 def _client_credentials(key: Key) -> Any:

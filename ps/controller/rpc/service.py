@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from ps.config import RunConfig
 from ps.control import asyncio_thread
 from ps.control import control_pb2 as pb
-from ps.control.grpc_channels import SERVICE, add_port, aio, grpc, options
+from ps.control.grpc_channels import OPTIONS, SERVICE, add_port, aio, grpc
 from ps.control.handshake import HELLO_S
 from ps.controller.rpc.connection import ControlConnection
 from ps.controller.rpc.connection_table import FLUSH_S
@@ -247,7 +247,7 @@ class ControlServer:
     # Event loop thread
 
     async def _listen(self) -> None:
-        server = aio.server(options=options(self._host.strip("[]")))
+        server = aio.server(options=OPTIONS)
         handlers = {
             "Join": grpc.stream_stream_rpc_method_handler(self._join),
             "Status": grpc.unary_unary_rpc_method_handler(self._status),

@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc._cython.cygrpc as grpc_library
 
 from ps.control.addresses import split_address
-from ps.control.grpc_channels import options
+from ps.control.grpc_channels import OPTIONS
 from tests.integration.control.peers import WAIT_S, ScriptedCluster
 
 # The HTTP/2 client preface and frame types (RFC 9113).
@@ -20,8 +20,7 @@ SETTINGS, PING, GOAWAY = 4, 6, 7
 
 def test_grpc_recognizes_every_option() -> None:
     library = Path(grpc_library.__file__).read_bytes()
-    for host in ("127.0.0.1", "192.0.2.1"):
-        assert [name for name, _ in options(host) if name.encode() + b"\0" not in library] == []
+    assert [name for name, _ in OPTIONS if name.encode() + b"\0" not in library] == []
 
 
 def test_idle_peer_is_not_disconnected_for_too_many_pings() -> None:
