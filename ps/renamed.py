@@ -193,7 +193,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.control.controller_connection": {
         "ALIVE_S": "HEARTBEAT_S",
         "ANEW_S": "RECONNECT_TIMEOUT_S",
-        "ANEW_S_MAX": "RECONNECT_TIMEOUT_S_MAX",
+        "ANEW_S_MAX": "SILENCE_S_MAX",
         "HANGS_S": "UNRESPONSIVE_S",
         "NotNeeded": "ServerNotNeededError",
         "Over": "JobEndedError",

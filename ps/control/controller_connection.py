@@ -44,7 +44,7 @@ CLOSE_S = 2.0  # time that `close` waits for queued frames to be delivered
 RETRY_S = 0.1
 PING_S = 1.0  # interval between acknowledgments, which the controller answers
 RECONNECT_TIMEOUT_S = 2.0  # interval between connection attempts during an outage
-SILENCE_S, RECONNECT_TIMEOUT_S_MAX = 3.0, 30.0  # silence after which a new connection is tried, initially and at most
+SILENCE_S, SILENCE_S_MAX = 3.0, 30.0  # silence after which a new connection is tried, initially and at most
 LOOP_SLACK_S = 5.0  # added to deadlines to allow for a delayed event loop thread
 HEARTBEAT_S = 0.25  # heartbeat interval of servers in replicated jobs
 UNRESPONSIVE_S = 10.0  # heartbeats stop once the serving thread has been unresponsive for this long
@@ -253,9 +253,11 @@ class ControlLink:
 
     async def _unless_closing(self, work: Any) -> Any:
         """Return the result of `work`, or None if the link is closed first."""
-        task = asyncio.ensure_future(work)
-        await _first_of(task, asyncio.create_task(self._closing.wait()))
-        return None if task.cancelled() else task.result()
+        return await _unless(self._closing.wait(), work)
+
+    async def _unless_outage_expires(self, work: Any) -> Any:
+        """Return the result of `work`, or None if the controller stays unreachable for too long."""
+        return await _unless(self.outage.watch(self.welcome), work)
 
     async def _join_with_key_check(self) -> Any:
         """Join while checking for a key mismatch, which gRPC cannot distinguish from an absent controller."""
@@ -315,34 +317,30 @@ class ControlLink:
             self._reached = False
             await asyncio.sleep(RETRY_S)
 
-    async def _dial(self) -> aio.Channel | None:
-        """Return a new channel to the controller, or None if the outage lasts too long."""
-        dialing = asyncio.create_task(dial(self.address, self._key, RECONNECT_TIMEOUT_S))
-        await _first_of(dialing, asyncio.create_task(self.outage.watch(self.welcome)))
-        return None if dialing.cancelled() else dialing.result()
+    async def _dial(self) -> aio.Channel:
+        return await dial(self.address, self._key, RECONNECT_TIMEOUT_S)
 
-    async def _repeat_handshake(self, channel: aio.Channel | None) -> tuple[Any, bytes]:
+    async def _repeat_handshake(self, channel: aio.Channel | None) -> tuple[Any, FromController]:
+        """Return a new stream and the controller's reply. A reply from another service counts as a refusal."""
         await self._channel.close()
-        self._channel = channel or await dial(self.address, self._key, RECONNECT_TIMEOUT_S)
-        welcome = self.welcome
-        return await self._connect(replace(self.hello, job=welcome.job, line=welcome.line, got=self._last_received))
+        self._channel = channel or await self._dial()
+        hello = replace(self.hello, job=self.welcome.job, line=self.welcome.line, got=self._last_received)
+        try:
+            call, raw = await self._connect(hello)
+            return call, decode_controller_frame(raw)
+        except (ConfigError, FrameError) as error:
+            return None, Refusal("controller", "the job's controller", str(error), "")
 
     async def _reconnect(self, channel: aio.Channel | None) -> Any:
         """Reconnect, through `channel` if one is ready, and resend unacknowledged messages.
 
         Return the new stream, or None if the peer is not readmitted.
         """
-        handshake = asyncio.create_task(self._repeat_handshake(channel))
-        await _first_of(handshake, asyncio.create_task(self.outage.watch(self.welcome)))
-        if handshake.cancelled():
+        if (handshake := await self._unless_outage_expires(self._repeat_handshake(channel))) is None:
             with self._lock:
                 self._end_reason = f"the controller at {self.address} is unreachable"
             return None
-        try:
-            call, raw = handshake.result()
-            frame = decode_controller_frame(raw)
-        except (ConfigError, FrameError) as error:
-            frame = Refusal("controller", "the job's controller", str(error), "")
+        call, frame = handshake
         if not isinstance(frame, ControlWelcome):
             self.outage.end()
             end = LinkEnd(
@@ -406,21 +404,18 @@ class ControlLink:
                 return redialing.result()
             return None
         finally:
-            tasks = (reading, writing, closing, heartbeats, redialing)
-            for task in tasks:
-                task.cancel()
             call.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await _cancel(reading, writing, closing, heartbeats, redialing)
 
     async def _redial_when_silent(self) -> aio.Channel | None:
         """Ping the controller, and return a new channel if that connects while the stream stays silent."""
         while True:
             await self._ping_while(lambda: self._unanswered_pings * PING_S < self._silence_s)
-            started_at, dialing = time.monotonic(), asyncio.create_task(self._dial())
+            started_at, dialing = time.monotonic(), asyncio.create_task(self._unless_outage_expires(self._dial()))
             await _first_of(dialing, asyncio.create_task(self._ping_while(lambda: self._unanswered_pings > 0)))
             if not dialing.cancelled():
                 if time.monotonic() - started_at < PING_S:  # the stream may only have been busy with a large frame
-                    self._silence_s = min(2 * self._silence_s, RECONNECT_TIMEOUT_S_MAX)
+                    self._silence_s = min(2 * self._silence_s, SILENCE_S_MAX)
                 return dialing.result()
 
     async def _ping_while(self, condition: Callable[[], bool]) -> None:
@@ -502,6 +497,18 @@ async def _first_of(*tasks: asyncio.Future[Any]) -> None:
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await _cancel(*tasks)
+
+
+async def _unless(rival: Any, work: Any) -> Any:
+    """Return the result of `work`, or None if `rival` finishes first."""
+    task = asyncio.ensure_future(work)
+    await _first_of(task, asyncio.ensure_future(rival))
+    return None if task.cancelled() else task.result()
+
+
+async def _cancel(*tasks: asyncio.Future[Any]) -> None:
+    """Cancel the tasks and wait for them."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
