@@ -1294,7 +1294,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.worker.io.deadlines": {
         "ASLEEP_S": "SUSPENDED_S",
         "LOOK_S": "POLL_S",
-        "NOTICES_MAX": "HARD_TIMEOUT_FACTOR",
+        "NOTICES_MAX": "ps.config:OUTAGE_TIMEOUTS",
         "Patience": "WaitDeadline",
         "WHY_MAX": "DESCRIPTION_CHARS_MAX",
     },

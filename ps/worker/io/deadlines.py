@@ -20,7 +20,6 @@ from ps.worker.io.transfer_report import TransferReporter, describe_transfers
 
 log = logging.getLogger("ps")
 
-HARD_TIMEOUT_FACTOR = 60  # hard limit for a call without an explicit timeout, in multiples of `timeout_s`
 POLL_S = 2.0  # interval between checks for the blocking worker; raised to resend_s, capped at timeout_s / 2
 SUSPENDED_S = 2.0  # waking this late means that the process, and possibly the whole job, was suspended
 DESCRIPTION_CHARS_MAX = 500  # maximum length of a stall description sent to the controller, in characters
@@ -46,10 +45,7 @@ class WaitDeadline:
         self._counted_from = now = worker.driver.now()
         self._is_explicit = timeout_s < float("inf")
         self._first_timeout_s = timeout_s if self._is_explicit else worker.config.timeout_s
-        self._deadline, self._hard_deadline = (
-            now + self._first_timeout_s,
-            now + self._first_timeout_s * HARD_TIMEOUT_FACTOR,
-        )
+        self._deadline, self._hard_deadline = now + self._first_timeout_s, now + worker.config.outage_s
         # poll a peer at least once before declaring it unresponsive
         self._poll_s = min(max(POLL_S, worker.config.resend_s), self._first_timeout_s / 2)
         self._poll_at = float("inf") if self._is_explicit else now + self._poll_s
@@ -67,7 +63,7 @@ class WaitDeadline:
         if self._follows_progress and progress_at > self._counted_from:
             self._counted_from = progress_at
             self._deadline = max(self._deadline, progress_at + self._first_timeout_s)
-            self._hard_deadline = max(self._hard_deadline, progress_at + self._first_timeout_s * HARD_TIMEOUT_FACTOR)
+            self._hard_deadline = max(self._hard_deadline, progress_at + worker.config.outage_s)
         if now >= self._deadline:
             self._expire(now)
         if now >= self._poll_at:
@@ -89,9 +85,7 @@ class WaitDeadline:
     def _expire(self, now: float) -> None:
         description, blocker = self._stalls.diagnose(self._describe)
         waited_s = (
-            self._first_timeout_s
-            if self._is_explicit
-            else now - self._hard_deadline + self._first_timeout_s * HARD_TIMEOUT_FACTOR
+            self._first_timeout_s if self._is_explicit else now - self._hard_deadline + self._worker.config.outage_s
         )
         is_answered = blocker == self._worker.rank or self._worker.status_replies > self._replies_at_warning
         is_outage = self._outages is not None and self._outages.is_outage(now - self._first_timeout_s)
