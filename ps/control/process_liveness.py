@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
+from functools import cache
 from pathlib import Path
 from typing import Literal
 
@@ -13,12 +15,16 @@ PROBE_S = 1.0  # timeout of one connection attempt
 ProcessState = Literal["running", "stopped", "exited", "unknown"]
 
 
+@cache
 def pid_namespace() -> str:
     """Return an id shared by the processes that can see each other's pids, or an empty string if there is no /proc."""
     try:
         return f"{BOOT_ID.read_text().strip()}/{Path('/proc/self/ns/pid').stat().st_ino}"
     except OSError:
         return ""
+
+
+os.register_at_fork(after_in_child=pid_namespace.cache_clear)  # only a new process can be in another namespace
 
 
 def process_state(namespace: str, pid: int) -> ProcessState:
