@@ -7,16 +7,17 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
+from ps.control.addresses import split_address
 from ps.control.handshake import Hello
 from ps.controller.rpc import reconnect
 from ps.messages import Barrier, BarrierOpen, Done, LogMetrics, Register, RegisterReply, Rejected, Waiting, WorkerLost
 from ps.types import Clock, WorkerId
 from tests.integration.control.peers import SPEC, WAIT_S, ScriptedCluster, ScriptedPeer, confirm_placement, send_done
-from tests.integration.control.tcp_proxy import TcpProxy
+from tests.integration.transport.proxy import Proxy
 
 REMOTE = {"pid_namespace": ""}  # the controller cannot see whether such a process is running
 
@@ -29,7 +30,7 @@ def start(monkeypatch):
 
         def start(**options):
             cluster = ScriptedCluster(**options)
-            proxy = stack.enter_context(TcpProxy(cluster.server.address))
+            proxy = stack.enter_context(closing(Proxy(split_address("controller", cluster.server.address)[1])))
             stack.enter_context(cluster)
             stack.callback(proxy.repair)
             return cluster, proxy

@@ -18,6 +18,7 @@ class Proxy:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
         self.port: int = self._listener.getsockname()[1]
+        self.address = f"127.0.0.1:{self.port}"
         self._sockets: list[socket.socket] = []
         self._frozen = Event()  # shared by the connections that are open now
         self._threads = [Thread(target=self._accept, args=(target_port,), daemon=True)]
@@ -37,6 +38,15 @@ class Proxy:
                 end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                 end.shutdown(socket.SHUT_RDWR)
             end.close()
+
+    def cut(self, resets: bool = False) -> None:
+        """Carry nothing until `repair`. The open connections stay silent for good, unless it `resets` them."""
+        self.is_cut = True
+        (self.reset if resets else self.freeze)()
+
+    def repair(self) -> None:
+        """Forward new connections again."""
+        self.is_cut = False
 
     def close(self) -> None:
         self._listener.shutdown(socket.SHUT_RDWR)
