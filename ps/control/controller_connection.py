@@ -277,7 +277,11 @@ class ControlLink:
         try:
             async with asyncio.timeout(self._timeout_s):
                 call, raw = await self._connect(self.hello)
-                welcome = self._expect_welcome(decode_controller_frame(raw))
+                frame = decode_controller_frame(raw)
+                if isinstance(frame, Refusal | Goodbye):
+                    with suppress(TimeoutError):  # gRPC logs an error if a stream ends after its event loop
+                        await asyncio.wait_for(call.code(), CLOSE_S)
+                welcome = self._expect_welcome(frame)
                 self._connected.set()  # set first, because the caller may send as soon as it is admitted
                 self.welcome = welcome
                 self._welcomed.set_result(welcome)
