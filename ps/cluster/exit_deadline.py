@@ -13,7 +13,7 @@ from typing import ClassVar
 
 POLL_S = 0.1
 EXIT_CODE = 128 + signal.SIGTERM
-START, CLOSE = b"\xff", b"\x00"  # commands for the thread; any other byte is the number of a signal
+START = b"\xff"  # any other byte that the thread receives is the number of a signal
 
 
 class ExitDeadline:
@@ -46,11 +46,12 @@ class ExitDeadline:
 
     def start(self) -> None:
         """Start the deadline. A signal handler may call this."""
-        self._send(START)
+        if self._sender is not None:
+            with suppress(OSError):
+                self._sender.send(START)
 
     def close(self) -> None:
-        """Stop watching. A deadline that has started keeps running."""
-        self._send(CLOSE)
+        """Stop watching, unless that needs the main thread. A deadline that has started keeps running."""
         if self._sender is not None and self._sender is not self._wakeup:
             self._sender.close()
         elif self._sender is not None and threading.current_thread() is threading.main_thread():
@@ -65,15 +66,10 @@ class ExitDeadline:
             cls._wakeup.close()
             cls._wakeup = None
 
-    def _send(self, command: bytes) -> None:
-        if self._sender is not None:
-            with suppress(OSError):
-                self._sender.send(command)
-
     def _run(self, receiver: socket.socket, is_handled: Callable[[], bool]) -> None:
         with receiver:
             while (byte := receiver.recv(1)) != START and not (byte == bytes([signal.SIGTERM]) and is_handled()):
-                if byte in (CLOSE, b""):
+                if not byte:
                     return
             self._count_down()
 

@@ -72,10 +72,12 @@ def test_script_keeps_its_own_handler(harness: ProcessHarness, mode: str) -> Non
 
 
 @slow
-def test_worker_that_connects_in_a_thread_keeps_the_default_action(harness: ProcessHarness) -> None:
-    (worker,) = start_workers(harness, Cluster(harness, workers=1), "thread")
+@pytest.mark.parametrize("mode", ["connects_in_thread", "closes_in_thread"])
+def test_other_threads_leave_the_default_action(harness: ProcessHarness, mode: str) -> None:
+    (worker,) = start_workers(harness, Cluster(harness, workers=1), mode)
     worker.process.terminate()
-    assert worker.wait().code == -signal.SIGTERM
+    code, _, err = worker.wait()
+    assert code == -signal.SIGTERM and "wakeup fd" not in err, err
 
 
 @slow

@@ -58,7 +58,13 @@ def train() -> None:
 
 if mode == "handler_before":
     signal.signal(signal.SIGTERM, own_handler)
-if mode == "thread":
+if mode == "closes_in_thread":
+    client = ps.connect()
+    client.register({"w": np.zeros(4, np.float32)})
+    ThreadPoolExecutor().submit(client.close).result()
+    send_event("training", client.rank)
+    time.sleep(600)
+elif mode == "connects_in_thread":
     ThreadPoolExecutor().submit(train).result()
 else:
     train()
