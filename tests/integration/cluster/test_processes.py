@@ -110,5 +110,6 @@ def test_worker_uses_configured_report_interval(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr("atexit.register", lambda *_: None)
     monkeypatch.setenv("PS_CONTROLLER", "127.0.0.1:1")
     monkeypatch.setenv("PS_FIGURES_S", "0.25")
+    monkeypatch.setenv("PS_LEAVES", "0")
     join_cluster.join_worker()
     assert worker.reports.metrics_interval_s == 0.25
