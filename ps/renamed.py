@@ -193,7 +193,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.control.controller_connection": {
         "ALIVE_S": "HEARTBEAT_S",
         "ANEW_S": "RECONNECT_TIMEOUT_S",
-        "ANEW_S_MAX": "RECONNECT_TIMEOUT_S_MAX",
+        "ANEW_S_MAX": "SILENCE_S_MAX",
         "HANGS_S": "UNRESPONSIVE_S",
         "NotNeeded": "ServerNotNeededError",
         "Over": "JobEndedError",
@@ -1294,7 +1294,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.worker.io.deadlines": {
         "ASLEEP_S": "SUSPENDED_S",
         "LOOK_S": "POLL_S",
-        "NOTICES_MAX": "HARD_TIMEOUT_FACTOR",
+        "NOTICES_MAX": "ps.config:OUTAGE_TIMEOUTS",
         "Patience": "WaitDeadline",
         "WHY_MAX": "DESCRIPTION_CHARS_MAX",
     },
