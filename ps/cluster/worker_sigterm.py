@@ -12,6 +12,7 @@ from contextlib import suppress
 from types import FrameType
 
 from ps.cluster.exit_deadline import ExitDeadline
+from ps.cluster.loader_sigterm import is_loader_process, obey_only_parent
 from ps.worker.runtime import Worker
 
 REPEAT_S = 1.0  # a scheduler's signal can also arrive through the launch wrappers; copies within this time count as one
@@ -106,9 +107,12 @@ def _unblock_after_fork() -> None:
 
 
 def _reset_in_child() -> None:
+    ExitDeadline.release_wakeup_fd()
     if isinstance(signal.getsignal(signal.SIGTERM), SigtermHandler):
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    ExitDeadline.release_wakeup_fd()
+        if is_loader_process() and hasattr(signal, "sigwaitinfo"):  # macOS lacks it
+            obey_only_parent()
+            return
     _unblock_after_fork()
 
 
