@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import TypeAlias
@@ -51,6 +52,7 @@ class StateSharing:
         self._history_bytes, self._history_at = 0, 0.0
         # A simulated job that waits for restarts keeps every clock, so that they are exact however short its steps are.
         self._capture_s_min = 0.0 if worker.config.on_worker_loss == "wait" else CAPTURE_S_MIN
+        self._capture_s = math.inf  # the duration of the latest capture for the history
         self._clock = -1  # of the last point
         self._publish_at, self._publish_clock = 0.0, 0
 
@@ -92,7 +94,9 @@ class StateSharing:
         if publishes or (now >= self._history_at and not clock % worker.session.cadence.stretch):
             state = self._capture_small(clock, point)
             self._remember(clock, state)
-            self._history_at = now + max(worker.driver.now() - now, self._capture_s_min) / HISTORY_TIME_SHARE
+            previous_s, self._capture_s = self._capture_s, max(worker.driver.now() - now, self._capture_s_min)
+            # The lower of two, because one capture that the scheduler interrupted would leave a gap of seconds.
+            self._history_at = now + min(previous_s, self._capture_s) / HISTORY_TIME_SHARE
             if publishes:
                 self._publish_at, self._publish_clock = now + PUBLISH_S, 2 * clock + 1
                 self._publish(state)
