@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, ParamSpec, SupportsFloat, TypeVar
 
 from ps.client.client import Client
+from ps.client.exit_state import is_clean_exit
 from ps.client.validation import Gradients
 from ps.keyspace import Options
 from ps.tables.worker_table_api import Table
@@ -142,7 +143,7 @@ class AsyncClient:
         return self
 
     async def __aexit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
-        await self.close("" if error is None else f"{type(error).__name__}: {error}")
+        await self.close("" if error is None or is_clean_exit(error) else f"{type(error).__name__}: {error}")
 
     async def _call(self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         loop = asyncio.get_running_loop()

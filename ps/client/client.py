@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, SupportsFloat
 
 from ps.client.base import synchronized
-from ps.client.exit_state import ExitStateMixin
+from ps.client.exit_state import ExitStateMixin, is_clean_exit
 from ps.client.lbfgs import LbfgsMixin
 from ps.client.model_refresh import RefreshMixin
 from ps.client.pipeline_p2p import P2PMixin
@@ -319,4 +319,4 @@ class Client(LbfgsMixin, RefreshMixin, ExitStateMixin, P2PMixin):
         return self
 
     def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
-        self.close("" if error is None else "".join(traceback.format_exception(error)))
+        self.close("" if error is None or is_clean_exit(error) else "".join(traceback.format_exception(error)))

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
+import signal
 import threading
+import traceback
 from contextlib import suppress
 from typing import Any
 
@@ -22,6 +24,14 @@ from ps.worker.runtime import Worker
 log = logging.getLogger("ps")
 
 SETTLE_AFTER_ERROR_S = 2.0  # time for the pushes of a failed script's finished clocks to reach the servers
+
+
+def is_clean_exit(error: BaseException) -> bool:
+    """Return whether the script has called `sys.exit(0)`, other than from a signal handler, which interrupts a step."""
+    if not isinstance(error, SystemExit) or error.code not in (0, None):
+        return False
+    handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
+    return not any(frame.f_code in handlers for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 class ExitStateMixin(DatasetsMixin):
