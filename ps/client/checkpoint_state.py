@@ -204,6 +204,8 @@ class CheckpointStateMixin(ClientBase):
             self._reach(StepPoint.EPOCH_END)
             self._last_setup_point = None
             self._restorer.rewind()
+        elif self._restorer is not None and self._last_setup_point is StepPoint.EPOCH_END:
+            self._restorer.undo_replayed_epoch()
 
     @contextmanager
     def _idling(self) -> Iterator[None]:

@@ -90,6 +90,13 @@ class StateRestorer:
         self._applied_at = point
         return is_first or bool(names)
 
+    def undo_replayed_epoch(self) -> None:
+        """Restore the script's entries that were saved after the code which a finished epoch has just run again."""
+        for name, saved in self._restored.items():
+            is_later = saved.is_file and saved.clock == self._worker.session.clock and saved.point >= StepPoint.BATCH
+            if is_later and not (self.is_released or name.startswith(BUILT_IN_PREFIX) or name in self._overridden):
+                self._load(name, saved.entries[name], saved)
+
     def _is_due(self, name: str, saved: SavedState, point: StepPoint) -> bool:
         entry = self._states[name]
         if entry.is_internal or name in self._overridden:

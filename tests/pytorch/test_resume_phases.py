@@ -1,5 +1,6 @@
-"""Resuming a script that unfreezes a layer in mid-run."""
+"""Resuming scripts that do something between epochs: unfreezing a layer, or averaging the weights."""
 
+from copy import deepcopy
 from functools import partial
 
 import pytest
@@ -59,3 +60,30 @@ def test_group_that_the_script_does_not_add_again_is_refused(tmp_path):
     train = partial(fine_tune, is_due=lambda epoch, clock: epoch == 2, adds_group=True)
     with pytest.raises(ps.ConfigError, match=r"has not added the parameter group of '0\.weight' again"):
         list(run_and_resume(tmp_path, 14, train))
+
+
+def average_epochs(client, epochs):
+    torch.manual_seed(0)
+    data, model = TensorDataset(torch.randn(16, 6), torch.randn(16, 1)), nn.Linear(6, 1)
+    optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.05), model, client)
+    sampler, average = DistributedSampler(data, client=client), torch.optim.swa_utils.AveragedModel(model)
+    optimizer.register_state(average=average)
+    for epoch in range(sampler.start_epoch, epochs):
+        sampler.set_epoch(epoch)
+        for x, y in DataLoader(data, 8, sampler=sampler):
+            optimizer.zero_grad()
+            nn.functional.mse_loss(model(x), y).backward()
+            optimizer.step()
+        average.update_parameters(model)
+    client.barrier()
+    return deepcopy(average.state_dict())
+
+
+def test_finished_job_does_not_average_its_last_epoch_again(tmp_path):
+    def run(folder, epochs):
+        with ps.LocalCluster(workers=1, seed=1, checkpoint_dir=str(tmp_path / folder)) as cluster:
+            return cluster.run(partial(average_epochs, epochs=epochs))[0]
+
+    first = run("a", 3)
+    torch.testing.assert_close(run("a", 3), first, rtol=0, atol=0)
+    torch.testing.assert_close(run("a", 5), run("b", 5), rtol=0, atol=0)
