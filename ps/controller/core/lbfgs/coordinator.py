@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from ps.controller.core.context import ControllerContext
-from ps.controller.core.lbfgs.solver import BEST, LbfgsSolver, SolverRequest, SolverSteps
+from ps.controller.core.lbfgs.solver import BEST, LbfgsSolver, SolverRequest
 from ps.controller.core.lbfgs.work_queue import WorkQueue
 from ps.messages import (
     MEMORY_MAX,
@@ -33,8 +33,7 @@ class LbfgsCoordinator:
     def __init__(self, context: ControllerContext) -> None:
         self._context = context
         self._call: WorkRequest | None = None  # the first request of the current call
-        self._solver: LbfgsSolver
-        self._solver_steps: SolverSteps[None]
+        self._solver = LbfgsSolver(0, 0, 0, 0.0)  # replaced by each call
         self._rows = 0  # examples per work item
         self._queue: WorkQueue | None = None  # work items of the current pass
         self._operation: SolverRequest | None = None  # the solver request that the shards are executing
@@ -77,11 +76,11 @@ class LbfgsCoordinator:
             self._pending.clear()
             self._answered.clear()
             self._solver = LbfgsSolver(message.examples, message.steps, message.memory, message.tolerance)
-            self._solver_steps, self._is_finished = self._solver.run(), False
+            self._is_finished = False
             self._rows = message.rows or -(
                 -message.examples // (ITEMS_PER_WORKER * max(len(self._context.members.live), 1))
             )
-            self._send_to_shards(next(self._solver_steps))
+            self._send_to_shards(self._solver.start())
             return ""
         if message.clock < call.clock:
             return f"expected clock {call.clock} like the other workers, got {message.clock}"
@@ -182,14 +181,13 @@ class LbfgsCoordinator:
             self._resume_solver([sum(column) for column in zip(*partial_dots, strict=True)])
 
     def _resume_solver(self, reply: list[float]) -> None:
-        try:
-            self._send_to_shards(self._solver_steps.send(reply))
-        except StopIteration:
+        if (request := self._solver.advance(reply)) is None:
             self._finish(self._solver.stop_reason)
+        else:
+            self._send_to_shards(request)
 
     def _finish(self, reason: str) -> None:
         """Stop the solver and make the best point, rather than the last trial point, the result."""
-        self._solver_steps.close()
         self._solver.stop_reason, self._is_finished, self._queue = reason, True, None
         self._send_to_shards(SolverRequest((Term(POINT, 1.0, BEST),)))
 

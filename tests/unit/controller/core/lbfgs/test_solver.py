@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import astuple
 
 import numpy as np
@@ -17,19 +16,17 @@ from ps.types import Array
 def solve(objective: Callable[[Array], tuple[float, Array]], start: Array, steps: int = 100) -> LbfgsSolver:
     """Run the solver to completion, doing the work of the shards and workers in NumPy."""
     solver, vectors = LbfgsSolver(1, steps, 10, 1e-6), {VALUES: start}
-    requests = solver.run()
-    request = next(requests)
-    with suppress(StopIteration):
-        while True:
-            previous = None
-            for target, factor, source in map(astuple, request.terms):
-                vectors[target] = factor * vectors[source] + (vectors[target] if target == previous else 0)
-                previous = target
-            if request.is_pass:
-                loss, vectors[SUM] = objective(vectors[POINT])
-                request = requests.send([float(loss)])
-            else:
-                request = requests.send([float(vectors[a] @ vectors[b]) for a, b in request.dots])
+    request = solver.start()
+    while request is not None:
+        previous = None
+        for target, factor, source in map(astuple, request.terms):
+            vectors[target] = factor * vectors[source] + (vectors[target] if target == previous else 0)
+            previous = target
+        if request.is_pass:
+            loss, vectors[SUM] = objective(vectors[POINT])
+            request = solver.advance([float(loss)])
+        else:
+            request = solver.advance([float(vectors[a] @ vectors[b]) for a, b in request.dots])
     return solver
 
 
