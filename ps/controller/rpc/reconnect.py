@@ -55,8 +55,7 @@ class Reconnect:
         now, connection.awaits_reconnect = time.monotonic(), True
         was_silent = now - connection.last_heard > SILENT_S  # otherwise something has closed the stream
         if connection.shard >= 0 and not was_silent and connection.process_state == "unknown":
-            self._probes.add(probe := asyncio.create_task(self._probe_server(connection)))
-            probe.add_done_callback(self._probes.discard)
+            self._recovery.call_later(REDIAL_GRACE_S, self._start_probe, connection)
         self._watch(connection, now, was_silent)
 
     def _is_awaited(self, connection: ControlConnection) -> bool:
@@ -99,13 +98,16 @@ class Reconnect:
             if longest := min(away, key=lambda connection: connection.last_heard, default=None):
                 self._on_closed(longest)
 
-    async def _probe_server(self, connection: ControlConnection) -> None:
-        """Declare a server lost if it has not reconnected and its host confirms that its data port is closed."""
-        await asyncio.sleep(REDIAL_GRACE_S)
+    def _start_probe(self, connection: ControlConnection) -> None:
         assert connection.hello is not None
         scheme, _, address = connection.hello.data_address.partition("://")
-        is_closed = scheme == "tcp" and await refuses_connections(*split_address("data_address", address))
-        if is_closed and self._is_awaited(connection):
+        if scheme == "tcp" and self._is_awaited(connection):
+            self._probes.add(probe := asyncio.create_task(self._probe_server(connection, address)))
+            probe.add_done_callback(self._probes.discard)
+
+    async def _probe_server(self, connection: ControlConnection, address: str) -> None:
+        """Declare a server lost if it has not reconnected and its host confirms that its data port is closed."""
+        if await refuses_connections(*split_address("data_address", address)) and self._is_awaited(connection):
             self._on_closed(connection)
 
     def await_peers(self) -> None:

@@ -37,23 +37,25 @@ from ps.controller.rpc.reconnect import RECONNECT_S, Reconnect
 from ps.controller.rpc.recovery import Recovery
 from ps.controller.rpc.server_failover import Failover
 from ps.controller.rpc.server_table import ServerTable
+from ps.controller.rpc.snapshot import Snapshots
 from ps.controller.rpc.wal import WriteAheadLog
 from ps.controller.status import job_status
 from ps.errors import FrameError
-from ps.messages import Committed, Enroll, EnrollReply, LogMetrics, ProgressReport, Register, Rejected, Stop
+from ps.messages import Enroll, EnrollReply, LogMetrics, Register, Rejected, Stop
 from ps.messages.outage import KeepWaiting, ServerUnreachable
 from ps.messages.state_transfer import StateUpload
 from ps.types import CONTROLLER, PeerId, server_peer, worker_peer
 from ps.version import __version__
 
-# Periodic messages that supersede each other, so the write-ahead log omits them.
-UNLOGGED_MESSAGES = (ProgressReport, LogMetrics, Committed, ServerUnreachable)
+UNLOGGED_MESSAGES = (LogMetrics, ServerUnreachable)  # the core decides nothing by them, so the log omits them
+TRANSIENT_FIELDS = ("hello_s", "logs", "_hold", "_metrics", "_timer", "_shutdown_timer")  # omitted from snapshots
 SHUTDOWN_GRACE_S = 2.0  # after a failure, time for the remaining peers to report their errors
 
 
 def _is_unlogged(body: Any) -> bool:
-    """Return whether the write-ahead log omits a message. Of the state snapshots, it keeps only the chief's last."""
-    return isinstance(body, UNLOGGED_MESSAGES) or (isinstance(body, StateUpload) and not body.is_final)
+    """Return whether the write-ahead log omits a message. Of large worker states, it keeps only the chief's last."""
+    is_large_state = isinstance(body, StateUpload) and len(body.chunk) < body.total and not body.is_final
+    return is_large_state or isinstance(body, UNLOGGED_MESSAGES)
 
 
 class Router:
@@ -97,6 +99,8 @@ class Router:
         self._metrics: dict[str, Any] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._shutdown_timer: asyncio.TimerHandle | None = None
+        if log is not None:
+            self._recovery.snapshots = Snapshots(self, TRANSIENT_FIELDS)
 
     # Streams
 
@@ -419,7 +423,7 @@ class Router:
     def _on_timer(self, last_seen: Sequence[tuple[int, float]] | None = None) -> None:
         """Run the core's timer.
 
-        The write-ahead log omits progress reports, so the event stores each worker's last contact time. Replay passes
+        The write-ahead log omits some messages, so the event stores each worker's last contact time. Replay passes
         those times as `last_seen`.
         """
         members = self.core.members
@@ -440,14 +444,19 @@ class Router:
 
     def recover(self) -> None:
         """Rebuild the job's state from the write-ahead log, then wait for its peers to reconnect."""
+        self._recovery.restore_snapshot()
+        for connection in self.connections.all():
+            connection.awaits_reconnect = True
         if (checkpoints := self.core.checkpoints) is not None:
             checkpoints.is_suspended = True  # an interrupted checkpoint starts over
+            checkpoints.restart()
         self._recovery.replay(self._replay_event)
         self._failover.events.clear()
         self._recovery.call_later(self.config.timeout_s, self._abandon_if_replaced)  # before the peers expire
         self._reconnect.await_peers()
         for connection in self.connections.all():
             if connection.drain_deadline:
+                connection.drain_deadline = time.monotonic() + self.config.timeout_s
                 self._recovery.call_later(RECONNECT_S, self._failover.drain, connection)
         now, self._shutdown_timer = self._recovery.now(), None
         self.core.members.reset_deadlines(now)
