@@ -265,6 +265,7 @@ class Controller:
     def peer_returned(self, now: float) -> list[ControlSend]:
         """Repeat the checkpoint in progress, whose requests did not reach a peer while it was disconnected."""
         self.context.now = now
+        self.shutdown.exit_checkpoint.on_peer_returned()
         self._restart_checkpoint()
         return self._finish_event()
 

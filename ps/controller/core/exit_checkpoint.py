@@ -15,7 +15,7 @@ from ps.messages.final_checkpoint import ExitState, FinalCutTaken
 from ps.types import PeerId
 
 Cause = Literal["finished", "stop", "error"]  # "stop" includes the loss of workers, and "error" is a script's
-ATTEMPTS_MAX = 3  # a failover, a controller restart or a storage error can interrupt an attempt
+ATTEMPTS_MAX = 3  # a failover or a storage error can interrupt an attempt
 RECENT_LOSS_S = 60.0  # a worker that was dropped earlier than this before the last one is no longer part of the job
 
 
@@ -71,6 +71,10 @@ class ExitCheckpoint:
         self._attempt, shards = checkpoints.start_without_workers(self._context.now)
         self._reports = dict.fromkeys(shards)
         return "failed" if self._attempt is None else None
+
+    def on_peer_returned(self) -> None:
+        """Allow all attempts anew. Those that began while a shard was disconnected could not succeed."""
+        self._attempts = 0
 
     def _on_exit_state(self, state: ExitState) -> None:
         self._states[int(state.worker)] = state
