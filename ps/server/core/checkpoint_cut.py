@@ -40,6 +40,11 @@ class CheckpointTracker:
         """Forget an attempt that is over, so that quorum rounds wait for all workers again."""
         self._end()
 
+    def on_pull(self, worker: int, clock: int) -> None:
+        """Wait for a held worker again once it pulls. The release is lost if the controller's connection is down."""
+        if worker in self.held and clock >= self.held[worker]:
+            del self.held[worker]
+
     def mark_dirty(self, slices: Collection[int] | None) -> None:
         """Note that a clock or version changed on these slices (None means all)."""
         if self.cut is not None:

@@ -101,7 +101,7 @@ class Shard:
         self._unanswered_reports = 0  # `Committed` messages since the last `CommittedByAll`
         self._worker_handlers: dict[type[Any], Callable[[Any], None]] = {
             Push: self._push,
-            Pull: self.pulls.park,
+            Pull: self._pull,
             Tick: self._tick,
             PushStatusRequest: self._resend_results,
             PullStatusRequest: self.pulls.report_status,
@@ -280,6 +280,10 @@ class Shard:
             return
         self.membership.join(join)
         self._mark_dirty()
+
+    def _pull(self, pull: Pull) -> None:
+        self.checkpoint.on_pull(pull.worker, pull.clock)
+        self.pulls.park(pull)
 
     def _leave(self, leave: Leave) -> None:
         self.membership.leave(leave)
