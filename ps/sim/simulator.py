@@ -75,7 +75,6 @@ class Simulator(Timeline):
         self._watch = watch
         self.in_flight = 0  # undelivered messages and unfinished applies
         self._controller_timer = float("inf")
-        self.controller = ControllerRuntime(build_controller(config), JOB, self._sender(CONTROLLER))
         self.processors = [Processor(self) for _ in range(config.servers)]
         self.servers: dict[int, Server] = {}
         self.replication = (
@@ -86,16 +85,26 @@ class Simulator(Timeline):
         self._followers, self._record = followers, record
         self._delayed: dict[PeerId, list[tuple[PeerId, PeerId, Message]]] = {}  # by isolated worker
         self.scripts: dict[PeerId, Script] = {}
-        for shard in range(config.servers):
+        self._start_cluster()
+
+    # ---- building ---------------------------------------------------------------------------------------------------
+
+    def _start_cluster(self) -> None:
+        """Create the controller and the servers."""
+        self.controller = ControllerRuntime(build_controller(self.config), JOB, self._sender(CONTROLLER))
+        for shard in range(self.config.servers):
             self.open_server(shard)
             if self.replication is not None:
                 self._add_follower(self.replication, shard)
 
-    # ---- building ---------------------------------------------------------------------------------------------------
+    @property
+    def primaries(self) -> dict[int, int]:
+        """The replica id of the current primary of each shard that has failed over."""
+        return self.controller.core.replicas.primaries
 
     def open_server(self, shard: int, promoted: Follower | None = None) -> Server:
         """Create the primary server of a shard, either empty or from a promoted follower."""
-        replica_id = self.controller.core.replicas.primaries.get(shard, 0)
+        replica_id = self.primaries.get(shard, 0)
         server = self.servers[shard] = build_server(
             self.config,
             shard,
@@ -119,7 +128,7 @@ class Simulator(Timeline):
     def spawn(self, address: PeerId, body: Callable[[Script], Any]) -> Script:
         """Start `body` as a simulated process with the given network address."""
         network = None if self.wires is None else self.wires.network
-        script = Script(self, address, body, self._sender(address), network, self.controller.core.replicas.primaries)
+        script = Script(self, address, body, self._sender(address), network, self.primaries)
         self.scripts[address] = script
         self.at(self.now, script.start)
         return script
@@ -269,7 +278,7 @@ class Simulator(Timeline):
     def _is_current_connection(self, sender: PeerId, to: PeerId, replica_id: int) -> bool:
         """Return whether a message's connection is to the current primary. Traffic with a replaced primary is lost."""
         if to.startswith("server:") and sender != CONTROLLER:
-            return replica_id == self.controller.core.replicas.primaries.get(int(to[7:]), 0)
+            return replica_id == self.primaries.get(int(to[7:]), 0)
         if sender.startswith("server:") and to in self.scripts:
             return replica_id == self.scripts[to].primaries.get(int(sender[7:]), 0)
         return True

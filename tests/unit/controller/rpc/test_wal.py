@@ -1,12 +1,18 @@
-"""The write-ahead log file: validation, locking, partial entries and a full disk."""
+"""The write-ahead log file: validation, locking, partial entries, a full disk and compaction."""
 
 from __future__ import annotations
 
+import asyncio
+import errno
+import fcntl
+import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from ps.config import RunConfig
+from ps.controller.rpc import wal
 from ps.controller.rpc.recovery import Recovery
 from ps.controller.rpc.wal import WriteAheadLog
 from ps.errors import ConfigError
@@ -49,3 +55,60 @@ def test_full_disk_disables_logging_with_warning(tmp_path: Path, monkeypatch: py
             pass
         assert original.tell() == size
     assert recovery.log is None and "No space left on device. The job continues but can no longer" in recovery.error
+
+
+def start_log(path: Path) -> WriteAheadLog:
+    log = WriteAheadLog(path, RunConfig())
+    log.write_header(RunConfig(), bytes(16), "127.0.0.1:7070")
+    log.write(1.0, "timer")
+    return log
+
+
+def read_back(log: WriteAheadLog) -> tuple[object, ...]:
+    log.close()
+    reopened = WriteAheadLog(log.path, RunConfig())
+    reopened.close()
+    return reopened.snapshot, reopened.entries, reopened.port
+
+
+def test_compacted_log_keeps_its_lock_link_and_permissions(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to(target := tmp_path / "state")
+    log = start_log(tmp_path / "link")
+    target.chmod(0o600)
+    (tmp_path / ".state.part").write_text("left by a crash")
+    log.compact(2.0, lambda: b"state")
+    log.write(3.0, "hurry")
+    with pytest.raises(ConfigError, match="is in use by another controller"):
+        WriteAheadLog(target, RunConfig())
+    assert read_back(log) == ((2.0, b"state"), [[3.0, "hurry"]], 7070)
+    assert log.path.is_symlink() and target.stat().st_mode & 0o777 == 0o600 and len(list(tmp_path.iterdir())) == 2
+
+
+def test_second_controller_cannot_lock_the_file_that_compaction_has_replaced(tmp_path, monkeypatch) -> None:
+    def compact_then_lock(file, operation, flock=fcntl.flock):
+        monkeypatch.undo()
+        log.compact(2.0, lambda: b"state")
+        flock(file, operation)
+
+    log = start_log(tmp_path / "state")
+    monkeypatch.setattr(fcntl, "flock", compact_then_lock)
+    with pytest.raises(ConfigError, match="is in use by another controller"):
+        WriteAheadLog(log.path, RunConfig())
+    log.close()
+
+
+def test_failed_compaction_keeps_the_log_and_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def log_event() -> None:
+        with recovery.event("hurry"):
+            pass
+        await asyncio.sleep(0.001)
+
+    monkeypatch.setattr(wal, "COMPACT_BYTES", 0)
+    monkeypatch.setattr(os, "replace", Mock(side_effect=OSError(errno.EBUSY, "Device or resource busy")))
+    recovery = Recovery(log := start_log(tmp_path / "state"))
+    recovery.snapshots = Mock(save=lambda: b"state")
+    asyncio.run(log_event())
+    assert "Device or resource busy. The job can still be recovered" in recovery.error and not log.needs_compaction
+    snapshot, entries, _ = read_back(log)
+    assert snapshot is None and [name for _, name in entries] == ["timer", "hurry"]
+    assert list(tmp_path.iterdir()) == [log.path]
