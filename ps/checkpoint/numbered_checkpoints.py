@@ -88,7 +88,14 @@ class CheckpointSeries:
 
     def last_reserved_by(self, job: bytes) -> int:
         """Return the highest number that a job has reserved, or 0 if this store has none of its markers."""
-        numbers = sorted((n for n, files in self._list_files().items() if MARKER_FILE in files), reverse=True)
+        return self._find_reserved_by(job, from_newest=True)
+
+    def first_reserved_by(self, job: bytes) -> int:
+        """Return the lowest number that a job has reserved, or 0 if this store has none of its markers."""
+        return self._find_reserved_by(job, from_newest=False)
+
+    def _find_reserved_by(self, job: bytes, from_newest: bool) -> int:
+        numbers = sorted((n for n, files in self._list_files().items() if MARKER_FILE in files), reverse=from_newest)
         return next((number for number in numbers if self._read_marker(number).job == job.hex()), 0)
 
     def _read_marker(self, number: int) -> Marker:

@@ -85,9 +85,10 @@ def enable_checkpoints(
 
     exact = isinstance(decision, Gather) and decision.by == "clock"
     interval, exchange_period = every(config.checkpoint_every), config.model().cadence.stretch
-    first = series.reserve_number(parent)
+    number = series.reserve_number(parent)
+    first = series.first_reserved_by(job) if is_recovered else number
     controller.shutdown.checkpoints = checkpoints = CheckpointCoordinator(
-        controller, interval, exact, exchange_period, first, finish, config.parts, config.model()
+        controller, interval, exact, exchange_period, number, finish, config.parts, config.model()
     )
     if config.resume.isdecimal():
         checkpoints.resumed_from = int(config.resume)
@@ -188,7 +189,7 @@ def _commit(
     """Write the manifest and prune old checkpoints, or delete a failed checkpoint's files. Return any error.
 
     Args:
-        first: The number of this launch's first checkpoint.
+        first: The number of this job's first checkpoint, which an earlier controller may have written.
     """
     failure = attempt.error
     try:
