@@ -3,6 +3,9 @@
 The stored job ran three workers and one replicated shard. It restarted its controller, registered two parameters,
 leased data, wrote checkpoints, passed two barriers, failed over to the follower, lost worker 2 and requested a final
 checkpoint. `peers.json` lists the surviving connections and the sequence numbers of the messages sent to them.
+
+The compacted sample holds the same job, with a snapshot in place of all but its last three events. `state_minimizing`
+is the snapshot of two workers that have read a sharded and a leased dataset and are in the third step of `minimize`.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ from ps.types import WorkerId
 from tests.integration.control.peers import WAIT_S, ScriptedPeer, send_done
 
 SAMPLE = Path(__file__).parent / "5cbee20" / "controller"
+COMPACTED = Path(__file__).parent / "694a3f2" / "controller"
 CONFIG = RunConfig(
     workers=3,
     replicas=2,
@@ -43,8 +47,8 @@ CONFIG = RunConfig(
 
 
 @pytest.fixture
-def recovered(tmp_path: Path) -> Iterator[ControlServer]:
-    log = WriteAheadLog(Path(shutil.copy(SAMPLE / "state", tmp_path)), CONFIG)
+def recovered(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[ControlServer]:
+    log = WriteAheadLog(Path(shutil.copy(getattr(request, "param", SAMPLE) / "state", tmp_path)), CONFIG)
     config = log.config.model_copy(update={"checkpoint_dir": str(tmp_path / "checkpoints")})
     with closing(ControlServer(config, job=log.job, log=log)) as controller:
         controller.start()
@@ -71,6 +75,7 @@ def next_message(peer: ScriptedPeer) -> Any:
     return message
 
 
+@pytest.mark.parametrize("recovered", [SAMPLE, COMPACTED], ids=["events", "compacted"], indirect=True)
 def test_job_recovers_from_released_state_file(recovered: ControlServer, peers: dict[int, ScriptedPeer]) -> None:
     status = recovered.status()
     assert [worker["state"] for worker in status["workers"]] == ["running", "running", "lost"]
@@ -85,6 +90,15 @@ def test_job_recovers_from_released_state_file(recovered: ControlServer, peers: 
         peers[rank].incarnation = 1
         send_done(peers[rank], rank)
     assert [peer.wait_for_end() for peer in peers.values()] == [("all workers are done", False)] * 3
+
+
+def test_datasets_and_minimization_recover_from_released_snapshot(tmp_path: Path) -> None:
+    log = WriteAheadLog(Path(shutil.copy(COMPACTED / "state_minimizing", tmp_path)), RunConfig(workers=2, seed=0))
+    with closing(ControlServer(log.config, job=log.job, log=log)) as controller:
+        controller.start()
+        status = controller.status()
+    assert status["minimises"] and [worker["clock"] for worker in status["workers"]] == [10, 10]
+    assert [(data["name"], data["trained"]) for data in status["data"]] == [("shard", 8), ("leased", 12)]
 
 
 def test_recovered_job_refuses_peer_with_other_arithmetic(recovered: ControlServer) -> None:
