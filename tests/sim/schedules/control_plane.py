@@ -129,7 +129,8 @@ class Peer:
         self.sim, self.pid = sim, next(sim.pids)
         if role == "server":
             hello["data_address"] = f"ipc://{self.pid}"
-        self.hello = Hello(role, host=f"host {self.pid}", pid=self.pid, machine="", memory_available=0, **hello)
+        hello |= {"host": f"host {self.pid}", "pid": self.pid, "machine": "", "pid_namespace": ""}
+        self.hello = Hello(role, memory_available=0, **hello)
         self.delay_s = DELAY_S * Random(f"{sim.seed} {self.pid}").uniform(0.5, 5)
         self.stream = self.welcome = None
         self.is_connected = self.has_exited = False

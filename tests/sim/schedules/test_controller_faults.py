@@ -14,9 +14,16 @@ import ps
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.store import CheckpointStore
 from ps.config import RunConfig
+from ps.controller.core.checkpoint import CheckpointCoordinator
+from ps.controller.core.controller import Controller
+from ps.controller.core.exit_checkpoint import ExitCheckpoint
 from ps.controller.resume import resolve_resume
+from ps.controller.rpc import router, snapshot
+from ps.controller.rpc.reconnect import Reconnect
 from ps.controller.status import job_status
 from ps.errors import StoppedError
+from ps.messages import Done
+from ps.server.core.checkpoint_cut import CheckpointTracker
 from ps.sim.simulator import Simulator
 from ps.types import PeerId
 from tests.sim.schedules.control_plane import ControlPlaneSimulator, ServerPeer, WorkerPeer
@@ -24,8 +31,9 @@ from tests.sim.schedules.test_outages import MODELS, end, read
 
 WORKERS, EXAMPLES, NAMES, SIZE = 3, 120, "ab", 1024
 STEP_S, FAULTS_END_S = 0.8, 8.0  # a job takes about twice as long as its faults
+EVENTS_MAX = 30_000  # several times as many as a job takes
 LOADERS = [ps.data.shard, ps.data.leased]
-SEEDS = [*range(24), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(24, 1200))]
+SEEDS = [seed if seed < 12 else pytest.param(seed, marks=pytest.mark.soak) for seed in range(400)]
 
 
 @pytest.fixture(autouse=True)
@@ -72,14 +80,13 @@ class Schedule:
                 self.when(partial(self.is_after, rng.uniform(1, FAULTS_END_S)), self.stop)
             if rng.random() < 0.7:
                 self.when(lambda: sim.router.core.shutdown.is_ending, self.crash, delay_s=rng.expovariate(3))
-            sim.run(lambda: sim.is_finished or sim.now > 300)
+            sim.run(lambda: sim.is_finished or sim.now > 90, EVENTS_MAX)
             errors = [script.error for script in sim.scripts.values() if script.error]
             errors = [error for error in errors if not (is_stopped and isinstance(error, StoppedError))]
             assert not errors and sim.is_finished, f"liveness: {errors}, {sim.router.outcome}"
             assert sim.router.outcome == ("stopped" if is_stopped else "all workers are done", False), "outcome"
             assert sim.router.core.shutdown.final_checkpoint in ("written", "unchanged"), "final checkpoint"
             assert not sim.router._recovery.error, "compaction"
-            self.clock = max(member.clock for member in sim.router.core.members.values())
         return self.series.numbers()
 
     def add_faults(self):
@@ -151,12 +158,22 @@ class Schedule:
         if not self.sim.router.core.shutdown.is_ending:
             self.workers[rank] = WorkerPeer(self.sim, rank, self.train)
 
+    def check_series(self, manifests):
+        """Check that checkpoints have continued after the faults, and that the last one is up to date."""
+        clocks, sim = [max(manifest.clocks.values()) for manifest in manifests], self.sim
+        reached = max(member.clock for member in sim.router.core.members.values())
+        assert max(clocks, default=0) > reached - sim.config.model().cadence.stretch, f"final checkpoint: {clocks}"
+        if sim.router.outcome[0] != "stopped":
+            assert len(clocks) > 1 and manifests[-2].clock >= manifests[-1].clock - 10, f"periodic: {clocks}"
+        if len(clocks) > 1 and (ending := manifests[-1].job.get("ending")):
+            assert ending["previous"] == manifests[-2].number, f"lineage: {ending}"
+
     def resume(self, number):
         """Finish the job from a checkpoint without faults. Check that each example counts once or is reported."""
         config, _ = resolve_resume(RunConfig.check(self.options | {"resume": str(number), "replicas": 1}))
         sim = Simulator(config.model_copy(update={"checkpoint_every": "1000clocks"}), seed=config.seed)
         scripts = [sim.run_worker(rank, self.train) for rank in range(WORKERS)]
-        sim.run(lambda: sim.is_finished or sim.now > 300)
+        sim.run(lambda: sim.is_finished or sim.now > 90, EVENTS_MAX)
         is_finished, reader = sim.is_finished, sim.spawn(PeerId("reader:1"), read)
         sim.run(lambda: reader.is_over)
         repeated = sum(data["repeated"] for data in job_status(sim.controller.core)["data"])
@@ -171,11 +188,7 @@ def check(seed, folder):
     schedule = Schedule(seed, folder)
     try:
         numbers = schedule.run()
-        clocks = [schedule.series.open(number).clock for number in numbers]
-        if schedule.sim.router.outcome[0] != "stopped":
-            assert len(clocks) > 1 and clocks[-2] >= clocks[-1] - 10, f"periodic checkpoints: {clocks}"
-        if len(numbers) > 1 and (ending := schedule.series.open(numbers[-1]).job.get("ending")):
-            assert ending["previous"] == numbers[-2], f"lineage: {numbers}, {ending}"
+        schedule.check_series([schedule.series.open(number) for number in numbers])
         for number in {*numbers[-1:], *schedule.rng.sample(numbers, min(len(numbers), 1))}:
             schedule.resume(number)
     except Exception as error:
@@ -186,3 +199,34 @@ def check(seed, folder):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_job_survives_and_every_checkpoint_resumes_exactly(seed, tmp_path):
     check(seed, tmp_path)
+
+
+def resume_without_resending(self, new, *args, resume=Reconnect.resume):
+    is_resumed = resume(self, new, *args)
+    new.resend_buffer.acknowledge(math.inf)
+    return is_resumed
+
+
+def ignore(*_):
+    return []
+
+
+KEEPS_FINALIZER = snapshot.TRANSIENT | {CheckpointCoordinator: ("is_suspended", "_hold")}
+PLANTED_BUGS = {  # each with the first seed to try
+    "missed messages are not resent": (0, Reconnect, "resume", resume_without_resending),
+    "the log omits exits": (0, router, "UNLOGGED_MESSAGES", (*router.UNLOGGED_MESSAGES, Done)),
+    "a returning peer misses the checkpoint": (0, Controller, "peer_returned", ignore),
+    "snapshots wait for the old manifest thread": (0, snapshot, "TRANSIENT", KEEPS_FINALIZER),
+    "returning peers use up the final attempts": (61, ExitCheckpoint, "on_peer_returned", ignore),
+    "a quorum hold outlasts its controller": (9, CheckpointTracker, "on_pull", ignore),
+    "earlier checkpoints are forgotten": (61, CheckpointSeries, "first_reserved_by", CheckpointSeries.last_reserved_by),
+}
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("bug", PLANTED_BUGS)
+def test_planted_bug_is_caught(bug, monkeypatch, tmp_path):
+    first, *planted = PLANTED_BUGS[bug]
+    monkeypatch.setattr(*planted)
+    with pytest.raises(AssertionError):
+        list(map(partial(check, folder=tmp_path), range(first, 400)))

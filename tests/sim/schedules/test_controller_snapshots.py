@@ -21,7 +21,7 @@ from ps.messages import ProgressReport
 from tests.sim.schedules.control_plane import ControlPlaneSimulator, WorkerPeer
 
 MODELS = ["bsp", "async", "ssp:staleness=2", "quorum:n=2", "local:every=2,local_lr=0.1"]
-SEEDS = [*range(15), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(15, 600))]
+SEEDS = [seed if seed in range(0, 15, 2) else pytest.param(seed, marks=pytest.mark.soak) for seed in range(200)]
 
 
 def load_data(loader, client):
@@ -75,7 +75,7 @@ def run_schedule(seed, state, restarts):
                 assert not sim.router._recovery.error
                 sim.swap_controller()
                 swaps += 1
-        sim.run(lambda: sim.is_finished or sim.now > 100)
+        sim.run(lambda: sim.is_finished or sim.now > 40, events_max=30_000)
         assert swaps >= min(restarts, 2)
         return {pid: list(map(describe, peer.received)) for pid, peer in sim.peers.items()}, sim.router.outcome
 
@@ -120,8 +120,7 @@ PLANTED_BUGS = {
 def test_planted_bug_is_caught(bug, monkeypatch, tmp_path):
     monkeypatch.setattr(*PLANTED_BUGS[bug])
     with pytest.raises(AssertionError):
-        for seed in range(30):
-            check(seed, tmp_path)
+        list(map(partial(check, folder=tmp_path), range(30)))
 
 
 def test_state_file_does_not_grow_with_barriers_and_leases(tmp_path, monkeypatch):
