@@ -16,6 +16,7 @@ from ps.checkpoint.access_check import StoreAccessError, check_access
 from ps.cluster.join_cluster import JOIN_S, ClusterDriver, int_from_env, join_args_from_env, report_interval_s
 from ps.cluster.worker_sigterm import REPEAT_S
 from ps.config import RunConfig
+from ps.control import asyncio_thread
 from ps.control.controller_connection import JobEndedError, ServerNotNeededError
 from ps.control.handshake import Hello, LinkEnd
 from ps.errors import DeadlineError, Error, OutboxFull, StoppedError
@@ -42,6 +43,16 @@ def serve_shard(listen: str, advertise: str, signals: SignalWatcher | None, reco
 
     See `ps.launch.server.serve` for the arguments, which the caller must have validated.
     """
+    asyncio_thread.acquire()  # gRPC may deliver a closed connection's last events to its loop during the next attempt
+    try:
+        return _serve_repeatedly(listen, advertise, signals, record)
+    finally:
+        asyncio_thread.release()
+
+
+def _serve_repeatedly(
+    listen: str, advertise: str, signals: SignalWatcher | None, record: Path | None
+) -> LinkEnd | None:
     probes, logged_reason = process_probes(key_of_environment(), insecure=True), ""
     while True:
         if signals is not None:

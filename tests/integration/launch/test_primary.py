@@ -12,6 +12,7 @@ import pytest
 
 from ps.cluster.join_cluster import ClusterDriver
 from ps.config import RunConfig
+from ps.control import asyncio_thread
 from ps.control.handshake import LinkEnd
 from ps.launch.serve import shard_primary
 from ps.metrics import Metrics
@@ -70,3 +71,17 @@ def test_rejoining_server_is_alive_but_not_ready(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(shard_primary, "_serve_once", serve_once)
     shard_primary.serve_shard("127.0.0.1:0", "", None, None)
     assert status_codes == [[200, 503]] * 2
+
+
+def test_standby_server_keeps_its_event_loop_between_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """gRPC prints a traceback for each late event of a connection whose loop has been closed."""
+    loops = []
+
+    def serve_once(*_: object) -> LinkEnd | None:
+        loops.append(asyncio_thread.acquire())
+        asyncio_thread.release()
+        return LinkEnd("replaced", failed=False, lost=False, may_rejoin=len(loops) < 2)
+
+    monkeypatch.setattr(shard_primary, "_serve_once", serve_once)
+    shard_primary.serve_shard("127.0.0.1:0", "", None, None)
+    assert loops[0] is loops[1]
