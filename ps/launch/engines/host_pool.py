@@ -64,8 +64,8 @@ class HostPool:
     @property
     def slots(self) -> list[str]:
         """The slots that can take new processes. Hosts that are shutting down count only if there are no others."""
-        slots, now = [name for name in self.listed if name in self.reachable], time.monotonic()
-        return [name for name in slots if self._leaving_until.get(name, 0.0) <= now] or slots
+        slots = [name for name in self.listed if name in self.reachable]
+        return [name for name in slots if name not in self._leaving_until] or slots
 
     def mark_unreachable(self, name: str) -> None:
         """Stop using a host until it passes a probe again."""
@@ -73,7 +73,7 @@ class HostPool:
             self._record(name, f"{name}: Lost the connection to the host.")
 
     def mark_leaving(self, name: str) -> None:
-        """Avoid a host for a while, because it seems to be shutting down."""
+        """Avoid a host that seems to be shutting down, until it passes a probe `LEAVING_S` later."""
         self._leaving_until[name] = time.monotonic() + LEAVING_S
 
     def poll(self) -> list[str]:
@@ -81,15 +81,22 @@ class HostPool:
         while not self._results.empty():
             name, result = self._results.get()
             self._probing.discard(name)
+            if name in self._due_back():
+                del self._leaving_until[name]
+                self.reachable.pop(name, None)
             self._record(name, result)
         if time.monotonic() >= self._retry_at:
             self._retry_at = time.monotonic() + RETRY_S
             self._read_hosts_file()
-            for name in set(self.listed) - self.reachable.keys() - self._probing:
+            for name in set(self.listed) - (self.reachable.keys() - self._due_back()) - self._probing:
                 self._probing.add(name)
                 threading.Thread(target=self._probe_one, args=(name, list(self.reachable)), daemon=True).start()
         notices, self._notices = self._notices, []
         return notices
+
+    def _due_back(self) -> set[str]:
+        """Return the hosts that have had time to finish shutting down."""
+        return {name for name, until in self._leaving_until.items() if until <= time.monotonic()}
 
     def _record(self, name: str, result: ProbedHost | str) -> None:
         if isinstance(result, ProbedHost):

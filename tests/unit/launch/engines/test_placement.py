@@ -114,3 +114,15 @@ def test_elastic_job_starts_without_its_dead_hosts(down):
     for hosts, needs_all in (("a,b", True), ("a", False)):
         with pytest.raises(ConfigError, match="a: no route"):
             make_placer(hosts, needs_all)
+
+
+def test_host_that_was_shutting_down_must_pass_a_probe(down, monkeypatch):
+    monkeypatch.setattr(host_pool, "LEAVING_S", 0.0)
+    placer = make_placer("a,b,c", workers=3)
+    place(placer, "worker 0", "worker 1", "worker 2")
+    down.add("b")
+    for rank in (1, 2):
+        placer.release(ProcessExit(f"worker {rank}", 143, False, 0.0, []))
+    assert placer.hosts == ["a"]
+    assert sorted(probe_again(placer)) == ["Host c is available.", "b: no route. Trying it again every 0 s."]
+    assert placer.hosts == ["a", "c"]
