@@ -58,6 +58,7 @@ class Membership:
         worker, member = join.worker, self.context.members[join.worker]
         ledger, committer = self.context.ledger, self.context.committer
         if join.incarnation > ledger.incarnation_W[worker]:
+            member.previous_progress = self._progress(worker)
             self._discard(worker)
             member.joined = not ledger.live_W[worker]
             member.fenced = False
@@ -108,7 +109,7 @@ class Membership:
         """Remove and fence a worker that the controller reports as lost, unless the run waits for its restart."""
         worker = lost.worker
         if lost.report_cursors:
-            self._report_cursors(worker)
+            self._report_cursors(worker, lost.incarnation)
         if lost.wait:
             return
         self.ensure_rank(worker)  # its Join may arrive after this notice and must then be refused
@@ -123,16 +124,22 @@ class Membership:
             self.context.committer.leave(worker)
         self.context.members[worker].fenced = True
 
-    def _report_cursors(self, worker: int) -> None:
-        """Tell the controller how far a lost worker got in its data."""
-        members, slices = self.context.members, len(self.context.ledger.ids_S)
-        member = members[worker] if worker < len(members) else ShardWorkerState()
+    def _progress(self, worker: int) -> tuple[int, int]:
+        """Return the number of clocks that a worker has finished on all slices, and that it has begun on any."""
+        member, slices = self.context.members[worker], len(self.context.ledger.ids_S)
         finished = self._closed_clock(member)
         open_clocks = [tick.clock for tick in member.ticks if len(tick.pending) < slices]
-        if worker < len(members):
-            open_clocks += [clock for _, clock in self.context.committer.ahead(worker)]
-        touched = max([finished, *(clock + 1 for clock in open_clocks)])
-        progress = (finished, touched) if slices else (COUNT_MAX, 0)  # a shard without slices limits neither
+        open_clocks += [clock for _, clock in self.context.committer.ahead(worker)]
+        return finished, max([finished, *(clock + 1 for clock in open_clocks)])
+
+    def _report_cursors(self, worker: int, incarnation: int) -> None:
+        """Tell the controller how far a lost worker got in its data. Its successor's Join may have come first."""
+        members, ledger = self.context.members, self.context.ledger
+        member = members[worker] if worker < len(members) else ShardWorkerState()
+        is_current = worker < len(members) and incarnation >= ledger.incarnation_W[worker]
+        progress = self._progress(worker) if is_current else member.previous_progress
+        if not len(ledger.ids_S):  # a shard without slices limits neither
+            progress = COUNT_MAX, 0
         columns = [[entry[column] for entry in member.cursor_history] for column in range(3)]
         report = LastCursors(self.context.shard, WorkerId(worker), *progress, *columns)
         self.context.actions.append(ShardSend(CONTROLLER, report))

@@ -42,6 +42,7 @@ class ShardWorkerState:
     oldest_pull: int = 0  # lowest pull id that the worker still waits for
     joined: bool = False  # whether this incarnation joined as a new member
     fenced: bool = False
+    previous_progress: tuple[int, int] = (0, 0)  # finished and touched clocks of the previous incarnation
     cursors: dict[int, list[int]] = field(default_factory=dict)  # `Tick.cursors` of recent ticks, by finished clocks
 
     def record_cursors(self, tick: Tick) -> None:

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from ps.errors import PeerError
-from ps.messages import PlaceSlices, Spec
+from ps.messages import PlaceSlices, Spec, WorkerLost
+from ps.types import WorkerId
 from tests.scenarios.drive import ShardDriver, messages_to, pull_replies
 
 # ---- members --------------------------------------------------------------------------------------------------------
@@ -194,3 +195,13 @@ def test_first_initial_values_win() -> None:
     assert driver.init(0, slices=[0])[:2] == ["store 0", "log initialised 0"]
     assert driver.init(1)[:2] == ["store 1", "log initialised 1"]
     assert driver.init(1) == ["worker:1 <- init done 0,1"]
+
+
+def test_progress_of_lost_worker_is_reported_after_its_successor_has_joined() -> None:
+    driver = ShardDriver("async")
+    for worker in (0, 0, *[1] * 9):
+        driver.step(worker)
+    driver.lost(0)
+    driver.join(0, incarnation=2)  # at clock 9
+    actions = driver.shard.handle(WorkerLost(WorkerId(0), 1, False, True), 0.0)
+    assert [(action.body.finished, action.body.touched) for action in actions] == [(2, 2)]
