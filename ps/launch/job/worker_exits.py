@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -133,7 +134,9 @@ class WorkerTracker:
         if kind is ExitKind.SCRIPT_ERROR:
             self.failure = Failure(f"worker {rank}: {reason}", exit)
         elif kind is ExitKind.LOST:
-            self.on_loss(rank, reason, exit)
+            may_leave = self.config.checkpoint_dir is not None or self.config.workers_max
+            is_preempted = may_leave and exit.shell_code == 128 + signal.SIGTERM
+            self.on_loss(rank, "stopped by SIGTERM" if is_preempted else reason, exit)
 
     def _on_failed(self, reason: str, now: float) -> None:
         """Record the job's failure, after giving the responsible worker time to print its traceback and exit."""

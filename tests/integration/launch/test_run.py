@@ -160,6 +160,18 @@ send("done")
     assert launch.log_rows[-1]["clocks"] == [1, 2]
 
 
+def test_preempted_worker_of_a_range_is_not_reported_as_crashed(launch: Launcher) -> None:
+    script = """
+send("clock", 1)
+if rank == 1 and not os.path.exists(mark := os.path.join(sys.argv[1], "preempted")):
+    open(mark, "w").close()
+    os.kill(os.getpid(), 15)
+send("done")
+"""
+    assert launch(script, workers="2:2", args=(str(launch.folder),)) == 0, launch.err
+    assert "worker 1: stopped by SIGTERM; restart 1 of 3" in launch.err
+
+
 def test_worker_restarts_with_same_rank(launch: Launcher) -> None:
     script = """
 import pathlib
