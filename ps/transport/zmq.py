@@ -7,7 +7,7 @@ data stays in libzmq's memory until it is released.
 
 A routing id is the job id followed by the peer's address, so a process cannot displace a peer without the job id.
 
-A client replaces a connection to a server that has stopped working (see `link_watch`). Messages in flight are then
+A client replaces a connection to a server that has stopped working (see `zmq_repair`). Messages in flight are then
 lost, so `recv` returns `Reconnected` on both ends. A client also gets `TransferProgress` during a long message.
 
 With a cluster key, both ends of a TCP connection authenticate before any message is read (see `curve`). IPC endpoints
@@ -31,39 +31,33 @@ from typing import Any
 import numpy as np
 import zmq
 import zmq.utils.garbage  # its thread frees zero-copy buffers; imported early so that it shuts down last
-from zmq.utils.monitor import recv_monitor_message
 
-from ps import wire
 from ps.buffer_pool import allocate_private
 from ps.errors import ConfigError, OutboxFull
-from ps.messages.data_plane import Reconnected, TransferProgress
 from ps.transport.base import Message, Unreachable
 from ps.transport.curve import Authenticator, configure_client, configure_server
 from ps.transport.fabric import RdmaDevice, RdmaPeer
 from ps.transport.key import Key
-from ps.transport.link_watch import WATCH_INTERVAL_S, LinkWatch, Step
+from ps.transport.link_watch import WATCH_INTERVAL_S
 from ps.transport.shm_buffers import ShmPeer, descriptor_tokens
 from ps.transport.shm_peer_discovery import ACK, NO_OFFER, ZeroCopyPeers
 from ps.transport.shm_region import ZERO_COPY_MIN_BYTES
-from ps.transport.tcp_counters import read_counters
 from ps.transport.wakeup import Waker
 from ps.transport.zmq_framing import (
     LARGE_BYTES,
     LINK,
     OFFER,
-    OPENED,
     PING,
     PLAIN,
-    PONG,
     RDMA_ACK,
     RDMA_DESCRIPTOR,
-    REOPENED,
     SHM_DESCRIPTOR,
     message_kind,
     pack_frames,
     unpack_frames,
 )
 from ps.transport.zmq_peer_state import Connection, InFlightMessage
+from ps.transport.zmq_repair import ConnectionRepair
 from ps.transport.zmq_sockets import (
     FLUSH_S,
     UNREAD_MAX,
@@ -83,7 +77,6 @@ RDMA_POLL_S = 1.0  # maximum interval between checks of RDMA reads and peers
 FLUSH_POLL_S = 0.001
 CONTROL_SIZES = {OFFER: len(NO_OFFER), RDMA_ACK: ACK.size, LINK: len(PING)}  # header sizes of control messages
 UNKNOWN_PEER_PREFIX = "unknown:"
-PROBE_PREFIX = "probe:"  # precedes the peer ids of both ends of a probe connection
 IPC_PREFIX = "ipc://"
 NOBLOCK, SNDMORE = int(zmq.NOBLOCK), int(zmq.SNDMORE)  # plain ints, because each enum operation costs a microsecond
 
@@ -122,6 +115,7 @@ class ZmqTransport:
         # sockets that may have messages that their edge-triggered descriptors will not signal
         self._maybe_readable: list[zmq.Socket[bytes]] = []
         self._dialed: dict[zmq.Socket[bytes], Connection] = {}  # by DEALER socket, including probes
+        self._repair = ConnectionRepair(self)
         self._watch_at = 0.0  # when the outgoing connections are checked next
         self._lock = threading.Lock()  # ZeroMQ sockets are not thread-safe
         self._drain_pending = False  # a send completed on a connection that has a backlog
@@ -377,7 +371,7 @@ class ZmqTransport:
         now = time.monotonic()
         if connection.monitor is None or now - connection.checked_at < MONITOR_INTERVAL_S:
             return
-        self._poll_monitor(connection, now)
+        self._repair.poll_monitor(connection, now)
         if now - connection.down_since > CONNECT_TIMEOUT_S:
             connection.is_resumed = True
             connection.checked_at = 0.0  # make the next send fail as well
@@ -386,29 +380,6 @@ class ZmqTransport:
                 f"{connection.to} has not responded at {connection.endpoint} for {CONNECT_TIMEOUT_S:g} s. "
                 f"Check that it is running{hint}."
             )
-
-    def _poll_monitor(self, connection: Connection, now: float) -> None:
-        assert connection.monitor is not None
-        connection.checked_at, has_resumed = now, False
-        while connection.monitor.poll(0):
-            event = recv_monitor_message(connection.monitor)
-            if event["event"] == zmq.Event.CONNECTED:
-                connection.fd = int(event["value"])
-            elif event["event"] == zmq.Event.HANDSHAKE_SUCCEEDED:
-                has_resumed |= connection.is_resumed
-                connection.down_since, connection.is_resumed = float("inf"), True
-            else:
-                connection.down_since, connection.fd = min(connection.down_since, now), -1
-        if has_resumed and not connection.to.startswith(PROBE_PREFIX):
-            self._resume(connection)
-
-    def _resume(self, connection: Connection) -> None:
-        """Start over on a new connection. With a server, both ends drop their queues and are told to resend."""
-        if connection.watch is not None:
-            self._discard_backlog(connection)
-            self._send_link(connection, REOPENED)
-            self.inject(connection.to, Message(wire.encode(self.job, Reconnected())))
-        self._start_handshake(connection)
 
     def _get_connection(self, to: PeerId) -> Connection:
         """Return the connection to a peer, creating it if needed. Raises Unreachable if there is no route."""
@@ -424,71 +395,24 @@ class ZmqTransport:
             connection = Connection(to, self._router, (self._routing_id(to),))
         else:
             if connection is not None:  # the peer has moved to another endpoint
-                self._close_connection(connection)
+                self.close_connection(connection)
             connection = self._dial(to, endpoint)
         self._connections[to] = connection
         return connection
 
     def _dial(self, to: PeerId, endpoint: str) -> Connection:
-        connection = self._open(to, endpoint, self.address)
+        connection = self.open_connection(to, endpoint, self.address)
         if to.startswith("server:"):
-            connection.watch = LinkWatch(time.monotonic())
-            self._send_link(connection, OPENED)
-        self._start_handshake(connection)
+            self._repair.watch(connection)
+        self.start_handshake(connection)
         return connection
-
-    def _open(self, to: PeerId, endpoint: str, address: PeerId) -> Connection:
-        """Connect a new socket to `to`, which knows it as `address`."""
-        socket = new_socket(self._context, zmq.DEALER, self._key is not None)
-        socket.setsockopt(zmq.ROUTING_ID, self._routing_id(address))
-        socket.setsockopt(zmq.RECONNECT_IVL, 50)
-        socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
-        # client side only, because a busy worker may not read for a long time
-        socket.setsockopt(zmq.TCP_MAXRT, STALL_TIMEOUT_S * 1000)
-        if self._key is not None and not endpoint.startswith(IPC_PREFIX):
-            configure_client(socket, self._key)
-        monitor = open_monitor(self._context, socket)
-        try:
-            socket.connect(endpoint)
-        except zmq.ZMQError as error:
-            close_monitor(socket, monitor)
-            socket.close(0)
-            raise Unreachable(f"{to}: expected an address like tcp://host:port, got {endpoint!r} ({error})") from None
-        self._register_socket(socket)
-        self._dialed[socket] = Connection(to, socket, (), endpoint, monitor, down_since=time.monotonic())
-        return self._dialed[socket]
-
-    def _start_handshake(self, connection: Connection) -> None:
-        """Restart the zero-copy handshake on a new connection, which may lead to a different process."""
-        if self._zero_copy is not None:
-            self._zero_copy.forget(connection.to)
-        if self._first_offer is not None:
-            with suppress(OutboxFull, Unreachable):
-                self._send_on_socket(connection, Message(self._first_offer), OFFER)
-
-    def _discard_backlog(self, connection: Connection) -> None:
-        """Release a connection's backlogged messages without sending them."""
-        self._backlogged.pop(connection.to, None)
-        while connection.backlog:
-            connection.backlog.pop().release()
-
-    def _close_connection(self, connection: Connection) -> None:
-        self._discard_backlog(connection)
-        self._close_probe(connection)
-        fd = get_int_option(connection.socket, zmq.FD)
-        self._poll.unregister(fd)
-        del self._sockets[fd], self._dialed[connection.socket]
-        if connection.socket in self._maybe_readable:
-            self._maybe_readable.remove(connection.socket)
-        close_monitor(connection.socket, connection.monitor)
-        connection.socket.close(0)
 
     def disconnect(self, to: PeerId) -> None:
         """Close the outgoing connection to a peer and discard its unread messages."""
         with self._lock:
             connection = self._connections.pop(to, None)
             if connection is not None and connection.endpoint:
-                self._close_connection(connection)
+                self.close_connection(connection)
 
     # ---- receiving --------------------------------------------------------------------------------------------------
 
@@ -515,6 +439,12 @@ class ZmqTransport:
                 self._is_polling = False
                 return item
 
+    def _watch_connections(self, now: float) -> None:
+        with self._lock:
+            self._watch_at = now + WATCH_INTERVAL_S
+            for connection in [] if self._closed else list(self._dialed.values()):
+                self._repair.check(connection, now)
+
     def inject(self, sender: PeerId, message: Message) -> None:
         """Deliver a message from another source through `recv`. Thread-safe."""
         self._ready.append((sender, message))
@@ -534,8 +464,8 @@ class ZmqTransport:
             self._closed = True
             # iterate over a copy, because pyzmq's thread may remove entries
             for connection in list(self._connections.values()):
-                self._discard_backlog(connection)
-                self._close_probe(connection)
+                self.discard_backlog(connection)
+                self._repair.close_probe(connection)
                 close_monitor(connection.socket, connection.monitor)
             for socket in self._sockets.values():
                 socket.close(int(FLUSH_S * 1e3))
@@ -634,7 +564,7 @@ class ZmqTransport:
         """Handle one of the transport's own messages, and return the message for the caller that results, if any."""
         peers = self._zero_copy
         if kind == LINK:
-            return self._handle_link(sender, message.header)
+            return self._repair.on_link_message(sender, message.header)
         if kind == OFFER:
             answer = None if peers is None else peers.on_offer(sender, message.header)
             self._send_control(sender, answer or b"", OFFER)
@@ -672,61 +602,79 @@ class ZmqTransport:
             lambda to, message: self._send_on_socket(self._get_connection(to), message, RDMA_DESCRIPTOR)
         )
 
-    # ---- replacing broken connections ----
+    # ---- operations on connections, which need the lock (see `RepairedTransport`) ----
 
-    def _watch_connections(self, now: float) -> None:
-        """Report the progress of long messages, and test or replace the connections to silent servers."""
-        with self._lock:
-            self._watch_at = now + WATCH_INTERVAL_S
-            for connection in list(self._dialed.values()):
-                if (watch := connection.watch) is None or self._closed:
-                    continue
-                self._poll_monitor(connection, now)
-                is_up = connection.down_since == float("inf")
-                if watch.observe(read_counters(connection.fd) if is_up else None, is_up, now):
-                    self._ready.append((connection.to, Message(wire.encode(self.job, TransferProgress()))))
-                if (probe := connection.probe) is not None:
-                    self._poll_monitor(probe, now)
-                has_reached_host = probe is not None and read_counters(probe.fd) is not None
-                self._take_step(connection, watch.next_step(has_reached_host, now), is_up)
+    def open_connection(self, to: PeerId, endpoint: str, address: PeerId) -> Connection:
+        """Connect a new socket to `to`, which knows it as `address`."""
+        socket = new_socket(self._context, zmq.DEALER, self._key is not None)
+        socket.setsockopt(zmq.ROUTING_ID, self._routing_id(address))
+        socket.setsockopt(zmq.RECONNECT_IVL, 50)
+        socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
+        # client side only, because a busy worker may not read for a long time
+        socket.setsockopt(zmq.TCP_MAXRT, STALL_TIMEOUT_S * 1000)
+        if self._key is not None and not endpoint.startswith(IPC_PREFIX):
+            configure_client(socket, self._key)
+        monitor = open_monitor(self._context, socket)
+        try:
+            socket.connect(endpoint)
+        except zmq.ZMQError as error:
+            close_monitor(socket, monitor)
+            socket.close(0)
+            raise Unreachable(f"{to}: expected an address like tcp://host:port, got {endpoint!r} ({error})") from None
+        self._register_socket(socket)
+        self._dialed[socket] = Connection(to, socket, (), endpoint, monitor, down_since=time.monotonic())
+        return self._dialed[socket]
 
-    def _take_step(self, connection: Connection, step: Step, is_up: bool) -> None:
-        to, endpoint = connection.to, connection.endpoint
-        if step in (Step.HEALTHY, Step.PROBE):
-            self._close_probe(connection)
-        if step is Step.PING and is_up:
-            self._send_link(connection, PING)
-        elif step is Step.PROBE:
-            with suppress(zmq.ZMQError):  # out of descriptors; TCP may still recover by itself
-                connection.probe = self._open(PeerId(PROBE_PREFIX + to), endpoint, PeerId(PROBE_PREFIX + self.address))
-                self._send_link(connection.probe, PING)
-        elif step is Step.RECONNECT:
-            self._close_connection(connection)
-            self._connections[to] = self._dial(to, endpoint)
-            self._connections[to].is_resumed = True
+    def start_handshake(self, connection: Connection) -> None:
+        """Restart the zero-copy handshake on a new connection, which may lead to a different process."""
+        if self._zero_copy is not None:
+            self._zero_copy.forget(connection.to)
+        if self._first_offer is not None:
+            with suppress(OutboxFull, Unreachable):
+                self._send_on_socket(connection, Message(self._first_offer), OFFER)
 
-    def _close_probe(self, connection: Connection) -> None:
-        if (probe := connection.probe) is not None:
-            connection.probe = None
-            self._close_connection(probe)
+    def discard_backlog(self, connection: Connection) -> None:
+        """Release a connection's backlogged messages without sending them."""
+        self._backlogged.pop(connection.to, None)
+        while connection.backlog:
+            connection.backlog.pop().release()
 
-    def _handle_link(self, sender: PeerId, header: bytes) -> Message | None:
-        peer = PeerId(sender.removeprefix(PROBE_PREFIX))
-        connection = self._connections.get(peer)
-        if header == PING and self._router is not None:
-            for to in dict.fromkeys([peer, sender]):
-                self._send_link(Connection(to, self._router, (self._routing_id(to),)), PONG)
-        elif header == PONG and sender != peer and connection is not None and connection.watch is not None:
-            connection.watch.on_probe_answered(time.monotonic())
-        elif header in (OPENED, REOPENED) and connection is not None and connection.prefix:
-            # libzmq holds the old connection's messages until TCP gives up, and they would block the send window
-            self._discard_backlog(connection)
+    def close_connection(self, connection: Connection) -> None:
+        """Close an outgoing connection and its probe."""
+        self.discard_backlog(connection)
+        self._repair.close_probe(connection)
+        fd = get_int_option(connection.socket, zmq.FD)
+        self._poll.unregister(fd)
+        del self._sockets[fd], self._dialed[connection.socket]
+        if connection.socket in self._maybe_readable:
+            self._maybe_readable.remove(connection.socket)
+        close_monitor(connection.socket, connection.monitor)
+        connection.socket.close(0)
+
+    def redial(self, connection: Connection) -> Connection:
+        """Replace an outgoing connection with a new one to the same endpoint, and return that."""
+        self.close_connection(connection)
+        replacement = self._connections[connection.to] = self._dial(connection.to, connection.endpoint)
+        return replacement
+
+    def find_connection(self, peer: PeerId) -> Connection | None:
+        return self._connections.get(peer)
+
+    def forget_inbound(self, peer: PeerId) -> None:
+        """Drop the backlog and the send window of a peer that has connected to this one."""
+        if (connection := self._connections.get(peer)) is not None and connection.prefix:
+            self.discard_backlog(connection)
             self._connections.pop(peer, None)
-        return Message(wire.encode(self.job, Reconnected())) if header == REOPENED else None
 
-    def _send_link(self, connection: Connection, header: bytes) -> None:
+    def send_link(self, connection: Connection, header: bytes) -> None:
+        """Send a message about the connection itself, best effort."""
         with suppress(OutboxFull, Unreachable):
             self._send_on_socket(connection, Message(header), LINK)
+
+    def reply_link(self, to: PeerId, header: bytes) -> None:
+        """Like `send_link`, to a peer that has connected to this one."""
+        if self._router is not None:
+            self.send_link(Connection(to, self._router, (self._routing_id(to),)), header)
 
     # ---- socket registration and routing ids ----
 
