@@ -6,8 +6,9 @@ import shlex
 
 from ps.launch.engines.base import REMOTE_EXEC_COMMAND, BackendRequest, parse_hosts, split_engine_args
 
-# Never prompt, since there is no terminal, and detect a dead host within 20 s.
-OPTIONS = ("BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=5", "ServerAliveCountMax=4", "LogLevel=ERROR")
+# Never prompt, since there is no terminal, and detect a dead host within 35 s. An unanswered keepalive, sent after 5 s,
+# is retransmitted by TCP 13 s and 26 s later, so an earlier deadline would often end a session after a cut of 15 s.
+OPTIONS = ("BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=5", "ServerAliveCountMax=6", "LogLevel=ERROR")
 
 
 class Ssh:
