@@ -79,6 +79,7 @@ class EmulatedHosts:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
+                start_new_session=True,  # Linux shares the processors among sessions first
             )
         self._children.append(child)
         return child

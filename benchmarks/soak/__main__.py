@@ -30,15 +30,15 @@ from safetensors.numpy import load_file
 
 from benchmarks import emulated_hosts, seaweedfs
 from benchmarks.emulated_hosts import PSCTL, EmulatedHosts, address, emulate_hosts
-from benchmarks.soak import oracle, storage
+from benchmarks.soak import oracle, storage, watch
 from benchmarks.soak.faults import HOSTS, LAUNCHER, SCHEDULE, Faults
 
 FLAGS = "--on ssh --hosts hosts.txt --workers 2:8 --servers 2:4 --replicas 2 --checkpoint-dir s3://runs/soak"
 TEST_FLAGS = "--checkpoint-every 30s --optimizer add --save model.safetensors --key key"
-DATASET_SUMMARY = r"([\d,]+) examples trained, ([\d,]+) skipped, ([\d,]+) repeated, ([\d,]+) remaining"
+DATASET_SUMMARY = r"([\d,]+) examples trained, ([\d,]+) skipped, ([\d,]+) repeated"
 WAIT_S = 600.0
 POLL_S = 0.2
-STATUS_S = 2.0
+SETTLED_S = 5.0  # without a change of the placement; a replica that moves leaves its shard unprotected for a moment
 
 
 def unavailable_reason() -> str | None:
@@ -60,7 +60,9 @@ class Soak:
         """Run the job to its end and return the summary."""
         self._launch()
         self._wait("all hosts to train", lambda: len({j.host for j in oracle.read_journals(self._folder)}) == HOSTS)
-        self._wait("replication", self._is_protected, STATUS_S)
+        controller = re.findall(r"psctl status (\S+) --key", self._output())[-1]
+        self._hosts.start(LAUNCHER, sys.executable, "-m", watch.__name__, controller, "key", log="placement.log")
+        self._wait("replication", self._is_protected)
         start = self._started_at = time.monotonic()
         self._log("training has begun")
         self._inject_faults(start)
@@ -91,7 +93,7 @@ class Soak:
         due_times = np.arange(start + options.every / 2, start + options.seconds, options.every)
         for due, kind in zip(due_times, itertools.cycle(options.faults)):
             self._sleep_until(due)
-            self._wait("replication", self._is_protected, STATUS_S)
+            self._wait("replication", self._is_protected)
             self._faults.inject(kind)
             self._injected += 1
             self._sleep_until(time.monotonic() + min(options.every / 2, 10))  # until the status shows the fault
@@ -99,15 +101,17 @@ class Soak:
     def _output(self) -> str:
         return (self._folder / "job.log").read_text()
 
+    def _placements(self) -> list[dict[str, Any]]:
+        return [json.loads(line) for line in (self._folder / "placement.log").read_text().split("\n")[:-1]]
+
     def _is_protected(self) -> bool:
-        controller = re.findall(r"psctl status (\S+) --key", self._output())[-1]
-        status = self._hosts.output(LAUNCHER, *PSCTL, "status", controller, "--key=key", "--json")
-        return bool(status) and all(server["protected"] for server in json.loads(status)["servers"])
+        latest = self._placements()[-1:]
+        return any(not state["unprotected"] and time.monotonic() > state["at"] + SETTLED_S for state in latest)
 
     def _sleep_until(self, moment: float) -> None:
         self._wait("the next fault", lambda: time.monotonic() >= moment, timeout_s=math.inf)
 
-    def _wait(self, what: str, is_met: Callable[[], bool], poll_s: float = POLL_S, timeout_s: float = WAIT_S) -> None:
+    def _wait(self, what: str, is_met: Callable[[], bool], timeout_s: float = WAIT_S) -> None:
         deadline = time.monotonic() + timeout_s
         while not is_met():
             if (code := self._launcher.poll()) is not None and not is_met():
@@ -115,7 +119,7 @@ class Soak:
             if time.monotonic() > deadline:
                 sys.exit(f"soak: Waited {timeout_s:g} s for {what}. Use --folder to keep the logs.")
             self._faults.repair_due()
-            time.sleep(poll_s)
+            time.sleep(POLL_S)
 
     def _log(self, message: str) -> None:
         print(f"{time.strftime('%X')} {time.monotonic() - self._started_at:6.1f} s: {message}", flush=True)
@@ -124,14 +128,16 @@ class Soak:
         journals, output = oracle.read_journals(self._folder), self._output()
         counts_SE = np.stack(list(load_file(self._folder / "model.safetensors").values()))
         totals = [int(number.replace(",", "")) for number in re.findall(DATASET_SUMMARY, output)[-1]]
+        changes = itertools.pairwise(state for state in self._placements() if state["at"] < window[1])
         return {
             "faults": self._injected,
             "seconds": round(window[1] - window[0]),
             **oracle.count_updates(counts_SE, journals),
-            "reported": dict(zip(("trained", "skipped", "repeated", "remaining"), totals, strict=True)),
+            "reported": dict(zip(("trained", "skipped", "repeated"), totals, strict=True)),
             "job_restarts": output.count("Restarting all processes"),
-            "checkpoints": output.count("Wrote checkpoint"),
+            "last_checkpoint": int(re.findall(r"Wrote checkpoint (\d+)", output)[-1]),
             "storage_errors": (self._folder / "s3.log").read_text().count("Failed a request"),
+            "unprotected_s": round(sum(b["at"] - a["at"] for a, b in changes if a["unprotected"])),
             **oracle.measure_training(journals, self._faults.outages, window),
         }
 

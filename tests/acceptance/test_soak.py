@@ -21,7 +21,7 @@ def test_elastic_job_applies_every_update_once_under_a_fault_every_minute(tmp_pa
     run = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True)  # each of its waits has a deadline
     assert run.returncode == 0, run.stdout + run.stderr
     summary = json.loads(run.stdout.splitlines()[-1])
-    assert summary["faults"] == 15 and summary["checkpoints"] and summary["storage_errors"], run.stdout
+    assert summary["faults"] == 15 and summary["last_checkpoint"] > 15 and summary["storage_errors"], run.stdout
 
 
 def test_oracle_tells_lost_doubled_and_repeated_updates_apart():
