@@ -90,8 +90,8 @@ def measure_repairs(role: str, workers: int, consistency: str, cuts_s: Sequence[
             await_steps(time.monotonic() + 5)
             hosts.netlab("cut", HOSTS[role])
             time.sleep(cut_s)
-            repaired_at = time.monotonic()  # early by the emulator's start-up time, so the result is an upper bound
             hosts.netlab("mend", HOSTS[role])
+            repaired_at = time.monotonic()
             yield {"cut": role, "workers": workers, "cut_s": cut_s, "resumed_s": round(await_steps(repaired_at), 2)}
 
 

@@ -156,7 +156,7 @@ def main() -> None:
     add("--seconds", type=float, default=900.0, help="duration of fault injection (default %(default)g)")
     add("--every", type=float, default=60.0, metavar="SECONDS", help="time between faults (default %(default)g)")
     add("--faults", nargs="+", choices=SCHEDULE, default=SCHEDULE, help="faults to repeat in order (default: all)")
-    add("--step-s", type=float, default=1.0, help="compute time of a step (default %(default)g)")
+    add("--step-s", type=float, default=2.0, help="compute time of a step (default %(default)g)")
     add("--split", choices=("shard", "leased"), default="leased", help="function of ps.data (default %(default)s)")
     add("--seed", type=int, default=1, help="random seed for the choice of hosts (default %(default)s)")
     add("--folder", type=Path, help="new folder in which to keep all files (default: a temporary folder)")

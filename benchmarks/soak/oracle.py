@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -57,7 +58,8 @@ def measure_training(journals: Sequence[Journal], outages: Sequence[Outage], win
     """Return the percentage of `window` that workers spent computing, and the longest time in which none did.
 
     `surviving` counts each process from its first step to its last. `hosts` counts all the time of each host, including
-    that in which a worker had to be started. Neither counts a host's own outages.
+    that in which a worker had to be started. Neither counts a host's own outages. The median wait between two steps
+    shows how much of the loss is the cost of an ordinary exchange.
     """
     computing_s = alive_s = 0.0
     for host, _, steps in journals:
@@ -68,10 +70,13 @@ def measure_training(journals: Sequence[Journal], outages: Sequence[Outage], win
         _overlap_s([window], _subtract(window, [(start, end) for name, start, end in outages if name == host]))
         for host in {journal.host for journal in journals}
     )
+    pairs = [pair for journal in journals for pair in itertools.pairwise(journal.steps)]
+    waits_s = [start - end for (_, end), (start, _) in pairs if window[0] < end < window[1]]
     stalls = _subtract(window, [step for journal in journals for step in journal.steps])
     return {
         "surviving_percent": round(100 * computing_s / alive_s, 1),
         "hosts_percent": round(100 * computing_s / hosts_s, 1),
+        "median_wait_s": round(float(np.median(waits_s)), 3),
         "longest_stall_s": round(max((end - start for start, end in stalls), default=0.0), 1),
     }
 

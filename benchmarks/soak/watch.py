@@ -1,4 +1,4 @@
-"""Print a line of JSON whenever a job's primaries, or the protection of its shards, change.
+"""Print a line of JSON whenever a job's primaries, unprotected shards or repeated examples change.
 
 Usage: python -m benchmarks.soak.watch ADDRESS KEY_FILE
 """
