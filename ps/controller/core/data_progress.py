@@ -230,7 +230,8 @@ class DataProgress:
         for record in self.records.values():
             if is_unknown and rank in record.suspended and self._stages == 1:
                 record.joiners[rank] = 0
-            self._record_loss(record, rank, complete, _extrapolate_cursors(history, touched), touched > finished)
+            begun = _extrapolate_cursors(history, touched, opened_at)
+            self._record_loss(record, rank, complete, begun, touched > finished)
         self._on_cursor_known(rank)
         for record in self.records.values():
             self._advance(record)
@@ -466,12 +467,16 @@ class DataProgress:
                 share.skipped = union([*share.skipped, *map(tuple, position["skipped"])])
 
 
-def _extrapolate_cursors(history: list[tuple[int, int, int]], clock: int) -> dict[int, int]:
-    """Return the cursors at a clock whose tick may never have arrived, assuming that the worker kept its pace."""
+def _extrapolate_cursors(history: list[tuple[int, int, int]], clock: int, opened_at: int) -> dict[int, int]:
+    """Return the cursors at a clock whose tick may never have arrived, assuming that the worker kept its pace.
+
+    Ticks from before `opened_at` are those of an earlier process, and the rank trained nothing in between.
+    """
     known = min(max((entry[0] for entry in history), default=clock), clock)
     latest, previous = cursors_at(history, known), cursors_at(history, known - 1)
     paces = {key: at - previous.get(key, 0 if known == 1 else max(at - 1, 0)) for key, at in latest.items()}
-    return {key: at + (clock - known) * paces[key] for key, at in latest.items()}
+    unseen = max(clock - max(known, opened_at), 0)
+    return {key: at + unseen * paces[key] for key, at in latest.items()}
 
 
 def _check(record: DatasetRecord | None, message: OpenDataset) -> str:
