@@ -39,11 +39,12 @@ class Faults:
     def inject(self, kind: str) -> None:
         """Inject a fault of `SCHEDULE` into a random host that is up, other than the launcher's."""
         down = {outage.host for outage in self.outages if outage.end > time.monotonic()}
-        host = self._random.choice([name for name in self._listed if name not in {*down, LAUNCHER}])
+        hosts = [name for name in self._listed if name not in {*down, LAUNCHER}]
+        host = self._random.choice(hosts)
         actions: dict[str, Callable[[], None]] = {
             "kill-host": lambda: self._crash(host),
-            "kill-worker": lambda: self._kill(host, "train.py"),
-            "kill-server": lambda: self._kill(host, "ps.launch.server"),
+            "kill-worker": lambda: self._kill(hosts, "train.py"),
+            "kill-server": lambda: self._kill(hosts, "ps.launch.server"),
             "cut-15": lambda: self._cut(host, 15),
             "cut-120": lambda: self._cut(host, 120),
             "sigterm-host": lambda: self._shut_down(host),
@@ -92,14 +93,12 @@ class Faults:
                 send_signal(pid, signal.SIGTERM)
         self._later(GRACE_S, f"switch off {host}", lambda: self._hosts.power_off(host))
 
-    def _kill(self, host: str, program: str) -> None:
-        processes = self._hosts.processes(host)
-        pids = [pid for pid, command in processes.items() if any(arg.endswith(program) for arg in command)]
-        if not pids:
-            self._log(f"{host} has no {program} to kill")
-            return
+    def _kill(self, hosts: list[str], program: str) -> None:
+        processes = [(host, *process) for host in hosts for process in self._hosts.processes(host).items()]
+        victims = [(host, pid) for host, pid, command in processes if any(arg.endswith(program) for arg in command)]
+        host, pid = self._random.choice(victims)
         self._log(f"kill {program} on {host}")
-        send_signal(min(pids), signal.SIGKILL)  # the oldest server is the least likely to be on standby
+        send_signal(pid, signal.SIGKILL)
 
     def _fail_storage(self) -> None:
         self._log(f"fail storage requests for {STORAGE_ERRORS_S:g} s")

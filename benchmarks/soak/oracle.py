@@ -14,7 +14,7 @@ Interval = tuple[float, float]
 
 
 class Journal(NamedTuple):
-    """The steps of one worker process: each one's example, and when it began and finished computing."""
+    """The record of one worker process: the examples that it pushed, and when each step began and finished computing."""
 
     host: str
     examples: list[int]
@@ -34,7 +34,7 @@ def read_journals(folder: Path) -> list[Journal]:
     journals = []
     for path in (folder / "journals").iterdir():
         if rows := [line.split() for line in path.read_text().splitlines()]:
-            steps = [(float(start), float(end)) for _, start, end in rows]
+            steps = sorted({(float(start), float(end)) for _, start, end in rows})  # a re-split can enlarge a batch
             journals.append(Journal(path.name.partition("-")[0], [int(row[0]) for row in rows], steps))
     return journals
 
