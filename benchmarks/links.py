@@ -24,7 +24,9 @@ from benchmarks.emulated_hosts import PSCTL, EmulatedHosts, address, emulate_hos
 HOSTS = {"controller": "h1", "server": "h2", "worker": "h3"}  # further workers follow
 STEPS = 3
 TRANSFER_S = 4.0  # time in which the model crosses the link once, which is longer than the retransmission timer
-MODEL_BYTES_MAX = 200_000_000
+MODEL_BYTES_MAX = 100_000_000
+HEADER_BYTES = 66  # Ethernet, IPv4, and TCP with timestamps
+LINK_COUNTERS = ("ip", "-json", "-statistics", "link", "show", "eth0")
 WAIT_S = 300.0
 # Usage: train.py ELEMENTS STEPS. It logs when each step ended.
 TRAIN = """
@@ -55,11 +57,12 @@ def start_job(hosts: EmulatedHosts, workers: int, elements: int, steps: int, *fl
     for rank in range(workers):
         hosts.start(f"h{3 + rank}", *psctl, "worker", "train.py", str(elements), str(steps))
     flags = (f"--host={address('h1')}", f"--workers={workers}", "--optimizer=add", *flags)
+    flags += ("--transport=zmq",)  # shared memory would bypass the links
     return hosts.start("h1", *PSCTL, "controller", "--key=key", *flags)
 
 
 def measure_traffic(rate_mbit: float) -> dict[str, float]:
-    """Count the Ethernet frames that all hosts send during a whole job, including acknowledgments and control."""
+    """Count the bytes that all hosts send during a whole job, with and without the headers of TCP and below."""
     elements = int(min(rate_mbit * 125_000 * TRANSFER_S, MODEL_BYTES_MAX)) // 4
     with network(workers=1) as hosts:
         hosts.netlab("limit", HOSTS["worker"], str(rate_mbit))
@@ -67,9 +70,15 @@ def measure_traffic(rate_mbit: float) -> dict[str, float]:
             hosts.output(host, "ip", "link", "set", "eth0", "gso_max_segs", "1")
         if start_job(hosts, 1, elements, STEPS).wait(WAIT_S):
             sys.exit((hosts.folder / "h1.log").read_text())
-        wire_mb = sum(float(row.split()[3]) for row in hosts.netlab("show").splitlines()[1:])
-    payload_mb = 4 * elements * (1 + 2 * STEPS) / 1e6  # the initial values, and a push and a pull per step
-    return {"mbit": rate_mbit, "payload_mb": payload_mb, "ratio": round(wire_mb / payload_mb, 3)}
+        sent = [json.loads(hosts.output(host, *LINK_COUNTERS))[0]["stats64"]["tx"] for host in HOSTS.values()]
+    frame_bytes, frames = (sum(counters[name] for counters in sent) for name in ("bytes", "packets"))
+    payload_bytes = 4 * elements * 2 * (1 + STEPS)  # the registration and each step send the model both ways
+    return {
+        "mbit": rate_mbit,
+        "payload_mb": payload_bytes / 1e6,
+        "tcp_ratio": round((frame_bytes - HEADER_BYTES * frames) / payload_bytes, 3),
+        "ethernet_ratio": round(frame_bytes / payload_bytes, 3),
+    }
 
 
 def measure_repairs(role: str, workers: int, consistency: str, cuts_s: Sequence[float]) -> Iterator[dict[str, object]]:

@@ -14,7 +14,7 @@ Interval = tuple[float, float]
 
 
 class Journal(NamedTuple):
-    """The record of one worker process: the examples that it pushed, and when each step began and finished computing."""
+    """The examples that one worker process pushed, and when each of its steps began and finished computing."""
 
     host: str
     examples: list[int]
