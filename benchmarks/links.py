@@ -70,14 +70,18 @@ def measure_traffic(rate_mbit: float) -> dict[str, float]:
             hosts.output(host, "ip", "link", "set", "eth0", "gso_max_segs", "1")
         if start_job(hosts, 1, elements, STEPS).wait(WAIT_S):
             sys.exit((hosts.folder / "h1.log").read_text())
-        sent = [json.loads(hosts.output(host, *LINK_COUNTERS))[0]["stats64"]["tx"] for host in HOSTS.values()]
-    frame_bytes, frames = (sum(counters[name] for counters in sent) for name in ("bytes", "packets"))
+        links = {role: json.loads(hosts.output(host, *LINK_COUNTERS))[0]["stats64"] for role, host in HOSTS.items()}
+        snmp = [hosts.output(host, "grep", "Tcp:", "/proc/net/snmp").splitlines() for host in HOSTS.values()]
+    frame_bytes, frames = (sum(link["tx"][name] for link in links.values()) for name in ("bytes", "packets"))
+    retransmitted = sum(int(values.split()[names.split().index("RetransSegs")]) for names, values in snmp)
     payload_bytes = 4 * elements * 2 * (1 + STEPS)  # the registration and each step send the model both ways
     return {
         "mbit": rate_mbit,
         "payload_mb": payload_bytes / 1e6,
         "tcp_ratio": round((frame_bytes - HEADER_BYTES * frames) / payload_bytes, 3),
         "ethernet_ratio": round(frame_bytes / payload_bytes, 3),
+        "control_ratio": round(sum(links["controller"][way]["bytes"] for way in ("tx", "rx")) / payload_bytes, 3),
+        "retransmitted_percent": round(100 * retransmitted / frames, 1),
     }
 
 
