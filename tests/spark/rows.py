@@ -17,6 +17,12 @@ def train(client: ps.Client, data: dict[str, Any]) -> None:
         values = client.push_pull({"w": x.T @ (x @ values["w"] - y) / len(x)}, len(x), out=values)
 
 
+def fit_mean(client: ps.Client, data: dict[str, Any]) -> None:
+    values = client.register({"mean": np.zeros(1)})
+    for (y,) in ps.data.shard((data["y"],), client, batch=10, epochs=2):
+        values = client.push_pull({"mean": values["mean"] - y.mean()})
+
+
 def predict(values: dict[str, Any], data: dict[str, Any]) -> Any:
     return data["features"] @ values["w"]
 

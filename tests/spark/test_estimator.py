@@ -15,6 +15,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed (make acceptance
 
 import ps.spark
 from ps.errors import ConfigError, PeerError
+from tests.integration.processes.helpers import wait_until
 from tests.spark import rows
 
 pytestmark = [
@@ -74,6 +75,23 @@ def test_errors_name_the_problem(session: Any, capfd: pytest.CaptureFixture[str]
     with pytest.raises(PeerError, match="fit: Training failed with exit code 1"):
         ps.spark.Estimator(train=rows.fail, predict=rows.predict, columns=["x"], workers=1).fit(frame)
     assert capfd.readouterr().err.rstrip().endswith("ValueError: training failed")
+
+
+def test_second_fit_does_not_resume_the_finished_first(session: Any, tmp_path: Path) -> None:
+    options = {"optimizer": "sgd:lr=0.5", "checkpoint_dir": str(tmp_path), "checkpoint_every": "10clocks"}
+    estimator = ps.spark.Estimator(train=rows.fit_mean, workers=1, options=options)
+    for mean in (1, 5):
+        model = estimator.fit(session.range(100).selectExpr(f"{mean}D as y"))
+        assert model.values["mean"][0] == pytest.approx(mean * (1 - 0.5**20), abs=1e-9)  # 20 steps from zero
+
+
+def test_fit_cancels_its_spark_job_after_the_start_timeout(session: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ps.launch.engines.spark.START_TIMEOUT_S", 5.0)
+    slow = session.range(1).selectExpr("reflect('java.lang.Thread', 'sleep', 3600000L) as text")
+    with pytest.raises(ConfigError, match=r"Only 0 of 1 tasks connected.*Timed out after 5 s"):
+        ps.spark.Estimator(train=rows.fail, workers=1).fit(slow.selectExpr("length(text) as y"))
+    tracker = session.sparkContext.statusTracker()
+    wait_until("Spark has no job", lambda: not tracker.getActiveJobsIds(), 60.0)
 
 
 def test_model_saved_by_release_loads_and_predicts(session: Any) -> None:

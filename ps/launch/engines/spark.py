@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import sys
 import threading
 from collections.abc import Iterable, Iterator
@@ -18,6 +19,8 @@ from ps.launch.engines.stdio_tunnel_server import TunnelServer
 
 FLAG = "--on spark"
 URL_SCHEME = "spark://"
+START_TIMEOUT_S = 300.0  # for the tasks to connect, which includes starting executors and computing a DataFrame
+EXIT_S = 5.0  # for the tasks to end, before and again after their job is cancelled
 # Fail quickly if there are too few cores. By default, Spark checks 40 times, 15 s apart.
 SLOT_CHECK = "spark.scheduler.barrier.maxConcurrentTasksCheck"
 SETTINGS = {f"{SLOT_CHECK}.interval": "1s", f"{SLOT_CHECK}.maxFailures": "20", "spark.ui.showConsoleProgress": "false"}
@@ -79,18 +82,19 @@ class Spark:
         if frame is None:
             self._session.sparkContext.setLogLevel("OFF")  # the launcher reports failures itself
         self._tunnel = TunnelServer()
-        self._error = ""
+        self._error, self._job_group = "", f"ps-{secrets.token_hex(8)}"
         self._thread = threading.Thread(target=self._run, args=(request.workers,), name="ps spark", daemon=True)
         self._thread.start()
         try:
-            self.hosts = self._tunnel.wait(request.workers, FLAG, lambda: self._error)
-        except ConfigError:
+            self.hosts = self._tunnel.wait(request.workers, FLAG, lambda: self._error, START_TIMEOUT_S)
+        except BaseException:
             self.close()
             raise
 
     def _run(self, workers: int) -> None:
         credentials = self._tunnel.credentials
         try:
+            self._session.sparkContext.setJobGroup(self._job_group, "ps", interruptOnCancel=True)  # for this thread
             if self._frame is None:
                 numbers = self._session.sparkContext.parallelize(range(workers), workers)
                 numbers.barrier().mapPartitions(lambda partition: run_task(credentials, [])).collect()
@@ -99,6 +103,7 @@ class Spark:
                 partitioned.mapInArrow(
                     lambda batches: run_task(credentials, batches), "nothing long", barrier=True
                 ).collect()
+            self._error = "The tasks have ended. Check that the executors can reach this machine."
         except Exception as error:  # raised by the JVM, whose message is on the line that starts with ": "
             lines = str(error).splitlines()
             self._error = next((line for line in lines if line.startswith(": ")), lines[0]).removeprefix(": ")
@@ -110,4 +115,7 @@ class Spark:
         self._tunnel.close()
         if self._frame is None:
             self._session.stop()
-        self._thread.join()
+        else:
+            self._thread.join(EXIT_S)
+            self._session.sparkContext.cancelJobGroup(self._job_group)  # it may still wait for executors or its input
+        self._thread.join(EXIT_S)
