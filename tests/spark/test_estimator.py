@@ -85,11 +85,12 @@ def test_second_fit_does_not_resume_the_finished_first(session: Any, tmp_path: P
         assert model.values["mean"][0] == pytest.approx(mean * (1 - 0.5**20), abs=1e-9)  # 20 steps from zero
 
 
-def test_fit_cancels_its_spark_job_after_the_start_timeout(session: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fit_cancels_its_spark_job_after_the_start_timeout(session, monkeypatch, capfd) -> None:
     monkeypatch.setattr("ps.launch.engines.spark.START_TIMEOUT_S", 5.0)
     slow = session.range(1).selectExpr("reflect('java.lang.Thread', 'sleep', 3600000L) as text")
-    with pytest.raises(ConfigError, match=r"Only 0 of 1 tasks connected.*Timed out after 5 s"):
+    with pytest.raises(PeerError, match="exit code 2"):
         ps.spark.Estimator(train=rows.fail, workers=1).fit(slow.selectExpr("length(text) as y"))
+    assert "Only 0 of 1 tasks connected to this machine: Timed out after 5 s" in capfd.readouterr().err
     tracker = session.sparkContext.statusTracker()
     wait_until("Spark has no job", lambda: not tracker.getActiveJobsIds(), 60.0)
 
