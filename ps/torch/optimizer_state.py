@@ -38,6 +38,7 @@ from ps.torch.scheduler_tracking import (
 log = logging.getLogger("ps")
 
 RATE_OPTIONS = ("lr", "initial_lr", "max_lr", "min_lr")
+NOT_SAVED: tuple[Any, None] = {}, None
 
 
 class OptimizerState:
@@ -218,7 +219,7 @@ class OptimizerState:
         self._hold_back_additions(point, restorer.knows_clock)
 
     def _check_groups(self) -> None:
-        schedule, saved = self._saved.get("schedule", ({}, None))
+        schedule, saved = self._saved.get("schedule", NOT_SAVED)
         if saved is not None and saved.clock <= self._client.clock and not saved.is_approximate:
             check_added_groups(self._group_names(), schedule, self._client.clock)
 
@@ -227,7 +228,7 @@ class OptimizerState:
 
         A script that changes phase by the clock does so before that epoch, because the clock is already at its end.
         """
-        schedule, saved = self._saved.get("schedule", ({}, None))
+        schedule, saved = self._saved.get("schedule", NOT_SAVED)
         if saved is None or saved.clock != self._client.clock or not self._client._is_epoch_empty:
             for index, options in self._new_groups.items():
                 self.optimizer.param_groups[index].update(from_plain(options))

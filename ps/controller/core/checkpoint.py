@@ -112,7 +112,7 @@ class CheckpointCoordinator:
         stages: int = 1,
         model: Consistency | None = None,
     ) -> None:
-        self._job, self._interval, self.exact, self.exchange_period, self._stages = (
+        self._job, self._interval, self.exact, self._exchange_period, self._stages = (
             job,
             every,
             exact,
@@ -155,9 +155,14 @@ class CheckpointCoordinator:
         return self._attempt is not None or self.is_finalizing or self.is_suspended
 
     @property
+    def round_clocks(self) -> int:
+        """The clocks between two exchanges if workers share their rounds, and otherwise 1."""
+        return self._exchange_period if self.exact else 1
+
+    @property
     def has_shared_rounds(self) -> bool:
         """Whether workers have a common clock only at the ends of rounds of local steps."""
-        return self.exact and self.exchange_period > 1
+        return self.round_clocks > 1
 
     @property
     def trails_departed_worker(self) -> bool:
@@ -335,7 +340,7 @@ class CheckpointCoordinator:
             latest[rank // self._stages] = max(latest.get(rank // self._stages, 0), reached)
         if self._has_bounded_lead:  # a pipeline could not reach a later clock while another is held
             latest = dict.fromkeys(latest, max(latest.values()))
-        step = self.exchange_period  # workers can save their state only at an exchange
+        step = self._exchange_period  # workers can save their state only at an exchange
         return {rank: _round_up(latest[rank // self._stages] + self._lead_clocks, step) for rank in clocks}
 
     def _next_cut(self, clock: int) -> int:

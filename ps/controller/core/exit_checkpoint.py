@@ -74,7 +74,7 @@ class ExitCheckpoint:
         for rank in sorted(self._members) if not self._keeps_open_rounds else ():
             self._context.announce_loss(rank, wait=False)  # every round that a worker has finished is then committed
         self._attempts, self._cause, self._is_lockstep = self._attempts + 1, cause, checkpoints.exact
-        self._round_clocks = checkpoints.exchange_period if checkpoints.exact else 1
+        self._round_clocks = checkpoints.round_clocks
         saved = checkpoints.resumed_clocks if checkpoints.last is None else checkpoints.last.clocks
         self._saved_clock = max(saved.values(), default=-1)
         self._attempt, shards = checkpoints.start_without_workers(self._context.now)

@@ -68,7 +68,7 @@ def declared_fields(cls: Any) -> tuple[str, ...]:
     if dataclasses.is_dataclass(cls):
         return tuple(field.name for field in dataclasses.fields(cls))
     if issubclass(cls, tuple):
-        return tuple(cls._fields)  # type: ignore[attr-defined]
+        return tuple(cls._fields)
     return tuple({step.argval: 0 for step in dis.get_instructions(cls.__init__) if step.opname == "STORE_ATTR"})
 
 
@@ -109,7 +109,7 @@ class Encoder:
         return encoded
 
     def _encode_object(self, value: object) -> list[Any]:
-        cls = type(value)
+        cls: Any = type(value)
         index, names = self._layouts.get(cls) or self._add_class(cls)
         for name in getattr(value, "__dict__", ()):
             if name not in declared_fields(cls) and not isinstance(getattr(cls, name, None), cached_property):
