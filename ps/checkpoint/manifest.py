@@ -74,12 +74,12 @@ class Manifest(BaseModel, frozen=True, ser_json_inf_nan="strings"):
         return sum(file.nbytes for file in self.parts)
 
     @property
-    def is_mid_round(self) -> bool:
+    def ended_round_early(self) -> bool:
         """Whether the workers ended their rounds early, so that the clocks may lie between two exchanges."""
         return bool(self.job.get("ending", {}).get("is_mid_round"))
 
     @property
-    def cuts_round(self) -> bool:
+    def has_unsent_steps(self) -> bool:
         """Whether the job stopped in mid-round, so that the workers' files hold the local steps of that round."""
         return bool(self.job.get("cuts_round"))
 
@@ -90,7 +90,7 @@ class Manifest(BaseModel, frozen=True, ser_json_inf_nan="strings"):
         continue at the highest one.
         """
         has_streams = any("shares" in data for data in self.job.get("data", {}).values())
-        if not (self.is_mid_round and has_streams) or self.clocks.keys() == set(range(workers)):
+        if not (self.ended_round_early and has_streams) or self.clocks.keys() == set(range(workers)):
             return self
         if not is_lockstep(consistency(self.config["consistency"])):
             return self

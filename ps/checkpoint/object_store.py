@@ -38,7 +38,7 @@ class ObjectStoreBackend:
     The credentials, region and endpoint come from environment variables.
 
     Args:
-        timeout_s: The caller's deadline. Timeouts and retries of requests are chosen to fit into it.
+        timeout_s: The caller's deadline. It determines the first request's timeout and the retry period.
     """
 
     def __init__(self, url: str, timeout_s: float = 60.0) -> None:

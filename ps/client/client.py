@@ -93,7 +93,7 @@ class Client(LbfgsMixin, RefreshMixin, ExitStateMixin, P2PMixin):
             worker.barriers_to_skip -= 1
             return
         is_training = worker.has_ticked or self._epoch is not None
-        if is_training and worker.resumed_job is not None and worker.resumed_job.has_passed_barrier:
+        if is_training and worker.resumed_job is not None and worker.resumed_job.should_skip_barrier:
             return
         number, worker.blocker = worker.barriers + 1, None
         if self._epoch is not None:

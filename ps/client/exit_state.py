@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 import math
-import signal
 import threading
 import traceback
 from contextlib import suppress
+from itertools import pairwise
+from types import FrameType
 from typing import Any
 
 from ps.checkpoint.exit_files import LOCAL_STEPS, RESIDUALS
@@ -30,8 +31,14 @@ def is_clean_exit(error: BaseException) -> bool:
     """Return whether the script has called `sys.exit(0)`, other than from a signal handler, which interrupts a step."""
     if not isinstance(error, SystemExit) or error.code not in (0, None):
         return False
-    handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
-    return not any(frame.f_code in handlers for frame, _ in traceback.walk_tb(error.__traceback__))
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return not any(_is_signal_handler(callee, caller) for caller, callee in pairwise(frames))
+
+
+def _is_signal_handler(callee: FrameType, caller: FrameType) -> bool:
+    """Return whether a function was passed its caller's frame, as a signal handler is."""
+    values = callee.f_locals.values()
+    return any(item is caller for value in values for item in (value if type(value) is tuple else (value,)))
 
 
 class ExitStateMixin(DatasetsMixin):

@@ -95,7 +95,7 @@ class StateSharing:
             state = self._capture_small(clock, point)
             self._remember(clock, state)
             previous_s, self._capture_s = self._capture_s, max(worker.driver.now() - now, self._capture_s_min)
-            # The lower of two, because one capture that the scheduler interrupted would leave a gap of seconds.
+            # Use the shorter of the last two captures, so that one slow capture leaves no gap in the history.
             self._history_at = now + min(previous_s, self._capture_s) / HISTORY_TIME_SHARE
             if publishes:
                 self._publish_at, self._publish_clock = now + PUBLISH_S, 2 * clock + 1

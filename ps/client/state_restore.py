@@ -91,7 +91,7 @@ class StateRestorer:
         return is_first or bool(names)
 
     def undo_replayed_epoch(self) -> None:
-        """Restore the script's entries that were saved after the code which a finished epoch has just run again."""
+        """Reload registered state that the replayed end-of-epoch code may have changed a second time."""
         for name, saved in self._restored.items():
             is_later = saved.is_file and saved.clock == self._worker.session.clock and saved.point >= StepPoint.BATCH
             if is_later and not (self.is_released or name.startswith(BUILT_IN_PREFIX) or name in self._overridden):

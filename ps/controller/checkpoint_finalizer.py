@@ -97,9 +97,11 @@ def enable_checkpoints(
         checkpoints.resumed_clocks = manifest.clocks
         checkpoints.schedule_after(manifest.clock)
         controller.leases.done = _completed_ranges(series.store, manifest)
-        is_apart = len(set(manifest.clocks.values())) > 1
-        controller.data.restore(manifest.job.get("data", {}), _data_positions(series.store, manifest), is_apart)
-        controller.data.unsent_until = manifest.clock if manifest.cuts_round else -1
+        has_unequal_clocks = len(set(manifest.clocks.values())) > 1
+        controller.data.restore(
+            manifest.job.get("data", {}), _data_positions(series.store, manifest), has_unequal_clocks
+        )
+        controller.data.unsent_until = manifest.clock if manifest.has_unsent_steps else -1
 
 
 def _completed_ranges(store: CheckpointStore, manifest: Manifest) -> dict[str, Spans]:

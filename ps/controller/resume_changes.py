@@ -46,7 +46,7 @@ def _model_obstacle(saved: RunConfig, config: RunConfig, manifest: Manifest) -> 
             "The checkpoint holds local steps that only a model with local steps can deliver. Resume with fragments=1 "
             "first, and switch after its next checkpoint."
         )
-    if manifest.cuts_round and new.cadence.carries != "delta":
+    if manifest.has_unsent_steps and new.cadence.carries != "delta":
         return (
             "The job stopped in mid-round, so the checkpoint holds local steps that only a model with local steps can "
             "deliver. Resume with the old setting first, and switch after its next checkpoint."

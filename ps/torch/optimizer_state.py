@@ -224,9 +224,9 @@ class OptimizerState:
             check_added_groups(self._group_names(), schedule, self._client.clock)
 
     def _hold_back_additions(self, point: StepPoint, knows_clock: bool) -> None:
-        """Keep the code after a finished epoch from advancing groups and schedulers that did not exist in it.
+        """Keep replayed end-of-epoch code from advancing groups and schedulers that were created after that epoch.
 
-        A script that changes phase by the clock does so before that epoch, because the clock is already at its end.
+        A resumed script that tests `client.clock` creates them too early, because the clock is at the epoch's end.
         """
         schedule, saved = self._saved.get("schedule", NOT_SAVED)
         if saved is None or saved.clock != self._client.clock or not self._client._is_epoch_empty:
@@ -240,8 +240,8 @@ class OptimizerState:
             for tracked in self._schedulers:
                 if not tracked.is_restored and knows_clock:
                     self._report(
-                        f"{tracked.kind} is new, and the code after the last finished epoch may step it. If the script "
-                        "creates it by client.clock, use the epoch instead, which avoids that."
+                        f"{tracked.kind} is not in the checkpoint and may be stepped once too often. Create it based "
+                        "on the epoch instead of client.clock."
                     )
 
     def end_setup(self) -> None:

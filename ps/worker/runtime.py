@@ -99,7 +99,7 @@ class Worker(EventLoop):
         )
         if job is None:
             return
-        if job.has_unsent_steps and not (self.has_ticked or self.registrar.is_sole_writer):
+        if job.must_restore_steps and not (self.has_ticked or self.registrar.is_sole_writer):
             self._restores_from = job
         if is_first:
             job.announce("the script's server optimizer", job.manifest.optimizer, optimizer)

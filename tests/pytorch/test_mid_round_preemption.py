@@ -52,7 +52,7 @@ def test_preempted_job_trains_each_batch_at_its_learning_rate(step_s, is_bitwise
     log, expected_log = [], []
     launch(partial(train, step_s=step_s, log=log), tmp_path / "a", stop, 13.5 * max(step_s), **OPTIONS)
     [manifest] = manifests(tmp_path / "a")
-    assert 12 < manifest.clock < 20 and manifest.cuts_round == is_bitwise
+    assert 12 < manifest.clock < 20 and manifest.has_unsent_steps == is_bitwise
     values, expected = finish(tmp_path / "a", step_s, log), finish(tmp_path / "b", step_s, expected_log)
     assert sorted(log) == sorted(expected_log)
     if is_bitwise:

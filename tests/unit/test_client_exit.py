@@ -2,6 +2,7 @@
 
 import signal
 import sys
+from functools import partial
 
 import pytest
 
@@ -23,8 +24,14 @@ def test_only_a_nonzero_exit_code_fails_the_job(code, fails):
     assert list(map(bool, client.errors)) == [fails]
 
 
-def test_exit_from_a_signal_handler_counts_as_an_interrupted_step():
-    previous = signal.signal(signal.SIGUSR1, lambda *_: sys.exit(0))
+def restore_and_exit(code, signum, frame):
+    signal.signal(signum, signal.SIG_DFL)
+    sys.exit(code)
+
+
+@pytest.mark.parametrize("handler", [lambda *_: sys.exit(0), partial(restore_and_exit, 0)], ids=["lambda", "partial"])
+def test_exit_from_a_signal_handler_counts_as_an_interrupted_step(handler):
+    previous = signal.signal(signal.SIGUSR1, handler)
     try:
         with pytest.raises(SystemExit), Recorder() as client:
             signal.raise_signal(signal.SIGUSR1)

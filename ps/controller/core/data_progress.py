@@ -457,7 +457,7 @@ class DataProgress:
             rows.append({"name": record.name, **totals, "repeated": counts["repeated"] + record.repeated})
         return rows
 
-    def can_resume_apart(self, ranks: Collection[int], exited: Collection[int]) -> bool:
+    def can_resume_at_own_clocks(self, ranks: Collection[int], exited: Collection[int]) -> bool:
         """Return whether ranks that share rounds can each resume at their own clock, with the streams that they had.
 
         A new split needs a common clock, and so do the stages of a pipeline.
@@ -481,14 +481,17 @@ class DataProgress:
         }
 
     def restore(
-        self, saved: Mapping[str, Any], positions: Mapping[tuple[str, int], Mapping[str, Any]], is_apart: bool = False
+        self,
+        saved: Mapping[str, Any],
+        positions: Mapping[tuple[str, int], Mapping[str, Any]],
+        has_unequal_clocks: bool = False,
     ) -> None:
         """Restore the result of `to_json`, advanced by each saved worker's position by (dataset, rank).
 
         Args:
-            is_apart: The workers resume at different clocks.
+            has_unequal_clocks: The workers resume at different clocks.
         """
-        self._has_common_clock &= not is_apart
+        self._has_common_clock &= not has_unequal_clocks
         for name, data in saved.items():
             fields = {key: data[key] for key in STORED_FIELDS}
             fields["seeds"] = list(map(tuple, data["seeds"]))

@@ -114,7 +114,7 @@ class ExitCheckpoint:
             attempt.clocks = {
                 rank: min(clock, committed) if self._round_clocks > 1 else committed for rank, clock in finished.items()
             }
-            # The newest checkpoint may hold local steps that the workers have taken with them.
+            # The newest checkpoint may hold unsent local steps, which this one would lack.
             attempt.is_redundant = committed <= self._saved_clock and self._cause != "finished"
         is_whole = all(report.is_whole for report in reports)
         is_exact = not self._is_lockstep or (is_whole and len({report.committed for report in reports}) == 1)
@@ -150,7 +150,9 @@ class ExitCheckpoint:
         recent = {
             rank: clock for rank, clock in trained.items() if clock >= fastest - ROUNDS_APART * self._round_clocks
         }
-        if self._round_clocks == 1 or not self._data.can_resume_apart(recent.keys(), recent.keys() & states.keys()):
+        if self._round_clocks == 1 or not self._data.can_resume_at_own_clocks(
+            recent.keys(), recent.keys() & states.keys()
+        ):
             return dict.fromkeys(trained, fastest)
         return dict.fromkeys(trained, min(recent.values())) | recent  # the job had continued without the others
 

@@ -1,8 +1,8 @@
 """Snapshots of the router and the controller core, which replace the events in the write-ahead log.
 
-Fields are found by inspection, so a new one is saved unless it is listed in `TRANSIENT`, and a value that cannot be
-saved is an error. A field that an older snapshot lacks gets its initial value. Renaming or removing one changes the
-file format.
+Fields are found by inspection, so a new one is saved unless it is listed in `TRANSIENT` or the router's
+`TRANSIENT_FIELDS`, and a value that cannot be saved is an error. A field that an older snapshot lacks gets its initial
+value. Renaming or removing one changes the file format.
 """
 
 from __future__ import annotations

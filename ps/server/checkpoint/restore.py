@@ -58,7 +58,7 @@ class CheckpointReader:
         state, model = self.resume_state, consistency(manifest.config["consistency"])
         ranks, datasets = range(len(state.clock_W)), manifest.job["data"].values()
         keeps_batches = not is_lockstep(model) and set(ranks) == manifest.clocks.keys()
-        repeats_step = not manifest.is_mid_round and all(
+        repeats_step = not manifest.ended_round_early and all(
             keeps_batches and "shares" in data and not data["is_stale"] for data in datasets
         )
         self._final_clocks = None if self._final_clocks is None else {}
@@ -151,7 +151,7 @@ def _convert_rounds(state: ResumeState, manifest: Manifest, old: Consistency, ne
 
 
 def _renumber_rounds(state: ResumeState, clock_W: list[int], model: Consistency) -> None:
-    """Put every slice at the slowest worker's version. Those in a later round have nothing to add to the open one."""
+    """Put every slice at the slowest worker's version. Workers in a later round add nothing to the open one."""
     decision = model.commit(1)
     assert isinstance(decision, Gather)
     state.ahead, ids = [], list(state.version_and_steps)

@@ -67,7 +67,7 @@ class Encoder:
         self.memory: dict[int, Memory] = {}  # by slice; an uncompressed slice has an entry only while it has a residual
         self.has_stateful_optimizer = False  # whether the run's optimizer has state, such as momentum
         self.stateful_overrides: dict[int, bool] = {}  # the same, for slices with an optimizer override
-        self.limit: float | None = None  # larger elements are sure to be clipped by the servers
+        self.limit: float | None = None  # element-wise bound before rotated encoding, if the servers clip values
         self._codec: dict[int, Codec | None] = {}
         self._needs_dense: set[int] = set()  # slices whose factored push was rejected
 

@@ -51,7 +51,7 @@ class WorkerContext:
         self.arrays = WorkerArrays(self.keyspace, model.cadence, has_cache, codecs, seed, driver.empty)
         self.arrays.encoder.has_stateful_optimizer = bool(self.optimizer.state)
         if self.config.clip_value is not None:  # the servers clip the mean over the workers
-            self.arrays.encoder.limit = self.config.clip_value * self.size
+            self.arrays.encoder.limit = self.config.clip_value * max(self.size, self.config.workers_max or 0)
         self.stopped: Stop | None = None
         self.blocker: Waiting | None = None  # the controller's latest report of the worker that blocks this one
         self.status_replies = 0  # number of replies that have identified a blocking worker

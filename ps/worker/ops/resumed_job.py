@@ -48,7 +48,7 @@ class ResumedJob:
     @property
     def first_clock(self) -> int:
         """The clock at which this rank's first round began if that may be between two exchanges, and else 0."""
-        is_mid_round = self.manifest.is_mid_round or self.manifest.cuts_round
+        is_mid_round = self.manifest.ended_round_early or self.manifest.has_unsent_steps
         if have_same_rounds(self.model, self._worker.session.model) and not is_mid_round:
             return 0
         return self.manifest.clocks.get(self._worker.rank, self.manifest.clock)
@@ -59,18 +59,18 @@ class ResumedJob:
         return min(self.manifest.clocks.get(rank, self.manifest.clock) for rank in range(self._worker.config.workers))
 
     @property
-    def has_passed_barrier(self) -> bool:
+    def should_skip_barrier(self) -> bool:
         """Whether a faster worker had reached this clock when the job ended, so that it will not wait here again."""
         clocks, session = self.manifest.clocks.values(), self._worker.session
         is_apart = "ending" in self.manifest.job and session.model.waits_for_clocks and min(clocks) < max(clocks)
         return is_apart and session.clock <= max(clocks)
 
     @property
-    def has_unsent_steps(self) -> bool:
+    def must_restore_steps(self) -> bool:
         """Whether this process must deliver the local steps in the checkpoint, because no other one has done so."""
         worker, manifest = self._worker, self.manifest
         is_restart = worker.rank < worker.config.workers and worker.session.clock == manifest.clock
-        return self.starts_job or (manifest.cuts_round and is_restart and worker.session.cadence.stretch > 1)
+        return self.starts_job or (manifest.has_unsent_steps and is_restart and worker.session.cadence.stretch > 1)
 
     def with_saved_layout(self, options: Mapping[str, Options]) -> dict[str, Options]:
         """Return the options with `frozen` as in the checkpoint, because it decides which parameters share a slice."""

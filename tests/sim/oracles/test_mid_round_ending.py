@@ -93,7 +93,7 @@ def test_cut_in_mid_round_resumes_bitwise(model, compression, tmp_path):
     train = partial(noisy, step_s=1.5, until=48)
     launch(train, tmp_path / "a", stop, 37.0, **options)
     [manifest] = manifests(tmp_path / "a")
-    assert manifest.cuts_round
+    assert manifest.has_unsent_steps
     assert_same(finish(train, tmp_path / "a", **options), finish(train, tmp_path / "b", **options))
 
 
@@ -179,6 +179,6 @@ def test_slow_worker_does_not_wait_at_a_barrier_that_a_fast_one_had_passed(model
 def test_others_repeat_the_saved_steps_of_a_worker_that_is_dropped_in_the_resumed_round(tmp_path):
     train = partial(epochs_with_barriers, log={}, pace=PACES["equal"])
     launch(train, tmp_path, stop, 36.0, consistency=LOCAL)
-    assert manifests(tmp_path)[-1].cuts_round
+    assert manifests(tmp_path)[-1].has_unsent_steps
     launch(train, tmp_path, lambda sim: sim.kill_worker(1), 3.0, consistency=LOCAL)
     assert set(np.abs(finish(train, tmp_path, consistency=LOCAL)["a"][:120])) == {3}
