@@ -51,7 +51,7 @@ class ExitDeadline:
                 self._sender.send(START)
 
     def close(self) -> None:
-        """Stop watching, unless that needs the main thread. A deadline that has started keeps running."""
+        """Stop watching for SIGTERM. Only the main thread can release the wakeup fd. A started deadline continues."""
         if self._sender is not None and self._sender is not self._wakeup:
             self._sender.close()
         elif self._sender is not None and threading.current_thread() is threading.main_thread():

@@ -273,7 +273,7 @@ def _handle_sigterm_under_launcher(client: Client, driver: ClusterDriver, code: 
 
 
 def _handle_sigterm_without_launcher(client: Client, driver: ClusterDriver) -> None:
-    """Leave gracefully, but keep what the sender expects of SIGTERM: the process ends, and with that signal's code."""
+    """Leave gracefully on SIGTERM, then exit with code 143, by force if the deadline passes."""
     worker = client._worker
 
     def is_finishing() -> bool:
