@@ -54,7 +54,7 @@ test-rdma: $(NATIVE) $(TOOLS)  ## run the RDMA tests on a real device (`make tes
 	$(PY) -m pytest -q tests/integration/transport/test_fabric.py tests/conformance/test_transports.py \
 	  tests/integration/processes/test_models.py -k fabric $(ARGS)
 
-soak: $(NATIVE) $(TOOLS)  ## run the test suite and the long tests, with many more random examples
+soak: $(NATIVE) $(TOOLS) $(WEED)  ## run the test suite and the long tests, with many more random examples
 	PS_SOAK=1 $(PYTEST) -m "not acceptance" -o faulthandler_timeout=1800 $(ARGS)
 
 acceptance: $(NATIVE) $(TOOLS) $(WEED)  ## compare interrupted jobs with undisturbed ones; downloads two pretrained models

@@ -1,31 +1,24 @@
 """Checkpoints on a real S3-compatible server: SeaweedFS on loopback, with dummy credentials."""
 
-import json
 import os
-import shutil
 import signal
-import socket
 import subprocess
 import sys
-import time
 import zlib
-from contextlib import ExitStack, suppress
 from pathlib import Path
-from unittest import mock
 
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
 import ps
+from benchmarks.seaweedfs import NOT_INSTALLED, find_weed, serve_seaweedfs
 from ps.checkpoint.store import CheckpointStore
-from tests.fake_s3 import s3_environment
 
 pytestmark = pytest.mark.acceptance
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 WAIT_MAX_S = 200.0
-SERVICES = ("master", "volume", "filer", "s3")
 # Each clock subtracts 1 from 12 MB, which takes a multipart upload.
 TRAIN = """
 import sys, time
@@ -43,46 +36,13 @@ with ps.connect() as client:
 SSH = '#!/bin/sh\nfor last; do :; done\nAWS_ACCESS_KEY_ID=other AWS_SECRET_ACCESS_KEY=other exec sh -c "$last"\n'
 
 
-def free_ports(count):
-    with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
-
-
 @pytest.fixture(scope="module")
 def seaweedfs(tmp_path_factory):
     """Start the server, point this process and its children at it, and return its process."""
-    weed = shutil.which("weed", path=f"{CHECKOUT}/build/seaweedfs/bin{os.pathsep}{os.environ['PATH']}")
-    if weed is None:
-        pytest.skip("SeaweedFS is not installed. `make acceptance` installs it with micromamba, mamba or conda.")
-    folder = tmp_path_factory.mktemp("seaweedfs")
-    names = [f"{service}.{port}" for service in SERVICES for port in ("port", "port.grpc")]
-    ports = dict(zip(names, free_ports(len(names)), strict=True))
-    env = s3_environment(ports["s3.port"])
-    keys = {"accessKey": env["AWS_ACCESS_KEY_ID"], "secretKey": env["AWS_SECRET_ACCESS_KEY"]}
-    user = {"name": "test", "credentials": [keys], "actions": ["Admin", "Read", "Write", "List"]}
-    (folder / "s3.json").write_text(json.dumps({"identities": [user]}))
-    command = [weed, "server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]
-    command += ["-master.volumeSizeLimitMB=64", "-volume.max=100", "-s3", "-s3.config=s3.json", "-s3.port.iceberg=0"]
-    command += [f"-{name}={port}" for name, port in ports.items()]
-    with (folder / "log").open("w") as log, mock.patch.dict(os.environ, env, clear=True):
-        server = subprocess.Popen(command, cwd=folder, stdout=log, stderr=log)
-        try:
-            await_bucket(server, folder / "log")
-            yield server
-        finally:
-            server.kill()
-            server.wait()
-
-
-def await_bucket(server, log):
-    """Wait until the server accepts a write, which also creates the bucket."""
-    deadline = time.monotonic() + WAIT_MAX_S
-    while True:
-        assert server.poll() is None and time.monotonic() < deadline, log.read_text()[-2000:]
-        with suppress(OSError):
-            CheckpointStore("s3://runs/ready", timeout_s=0).put("x", [b"x"])
-            return
-        time.sleep(0.5)
+    if find_weed() is None:
+        pytest.skip(NOT_INSTALLED)
+    with serve_seaweedfs(tmp_path_factory.mktemp("seaweedfs")) as (server, _):
+        yield server
 
 
 @pytest.fixture
