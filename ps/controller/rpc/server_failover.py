@@ -51,14 +51,14 @@ class Failover:
         """Return the shard that a joining server should follow, or -1. Evict a replica that it would improve on."""
         if self._config.replicas == 1 or self._servers.shards_without_primary() or self._core.shutdown.is_ending:
             return -1
-        if self._is_doomed(hello):
+        if self._was_evicted(hello):
             return -1
         if self._placement.choose_shard(hello.host) < 0 and (move := self._placement.make_room(hello.host)):
             self._move([move])
         return self._placement.choose_shard(hello.host)
 
-    def _is_doomed(self, hello: Hello) -> bool:
-        """Return whether the launcher has killed this server as unresponsive. An outage can delay that by minutes."""
+    def _was_evicted(self, hello: Hello) -> bool:
+        """Return whether this server was evicted. The launcher will kill it, but an outage can delay that."""
         names = (connection.hello.process for connection in self._servers.evicted if connection.hello)
         return bool(hello.process) and hello.process in names
 
@@ -97,7 +97,7 @@ class Failover:
     def put_on_standby(self, connection: ControlConnection, hello: Hello, follows: int) -> bool:
         """Close the connection of a server that the job does not need at present, and return whether it was."""
         connection.hello = hello
-        if is_spare := self._is_doomed(hello) or self._servers.assign(connection, hello, follows) is None:
+        if is_spare := self._was_evicted(hello) or self._servers.assign(connection, hello, follows) is None:
             reason = "the job has enough servers; this one is on standby until it is needed"
             self._connections.close(connection, Goodbye(reason, failed=False, again=True))
         return is_spare
