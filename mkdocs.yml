@@ -111,6 +111,7 @@ nav:
       - DiLoCo and local SGD: benchmarks/local-steps.md
       - Reproduced papers: benchmarks/published.md
       - Transport and failover: benchmarks/processes.md
+      - Unreliable hosts and links: benchmarks/unreliable-hosts.md
       - Embedding tables: benchmarks/tables.md
       - Memory: benchmarks/memory.md
       - Prediction accuracy: benchmarks/predictions.md
