@@ -40,7 +40,7 @@ class FakeClient(SimpleNamespace):
         self.done.append(epoch)
 
     def _open_dataset(self, name, spec):
-        return SimpleNamespace(seed=lambda epoch: spec.seed, assignment=object())
+        return SimpleNamespace(seed=lambda epoch: spec.seed, must_reopen=False)
 
     def _reach_from_loop(self, point):
         pass
