@@ -115,7 +115,7 @@ class ZmqTransport:
         # sockets that may have messages that their edge-triggered descriptors will not signal
         self._maybe_readable: list[zmq.Socket[bytes]] = []
         self._dialed: dict[zmq.Socket[bytes], Connection] = {}  # by DEALER socket, including probes
-        self._repair = ConnectionRepair(self)
+        self._repair = ConnectionRepair(weakref.proxy(self))  # a cycle would keep the eventfd open after `close`
         self._watch_at = 0.0  # when the outgoing connections are checked next
         self._lock = threading.Lock()  # ZeroMQ sockets are not thread-safe
         self._drain_pending = False  # a send completed on a connection that has a backlog
