@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-import numpy as np
-
 from ps.compression import COMPRESSORS
 from ps.compression.base import Codec
 from ps.compression.onebit import OneBit
@@ -23,10 +21,6 @@ from ps.optim.momentum import Momentum
 from ps.optim.nesterov import Nesterov
 from ps.optim.rmsprop import Rmsprop
 from ps.optim.sgd import Sgd
-from ps.types import Array
-
-MIXING_CODECS = ("onebit", "onebit:rotate=false", "sign", "powersgd")  # they spread their error to zero gradients
-PRUNED_SHARE_MIN = 0.25  # of zeros in a matrix's nonzero rows
 
 # How a warning states the cost on each task of the benchmark.
 COST_PHRASES = {
@@ -83,18 +77,9 @@ def accuracy_warnings(codecs: Iterable[Codec | None], optimizer: Optimizer, mode
     return warnings
 
 
-def pruning_warning(weights: Iterable[tuple[str, Array, Codec | None]]) -> str:
-    """Return a warning for the first of these (name, initial values, push codec) whose zeros would not be kept."""
-    for name, values, codec in weights:
-        if values.ndim < 2 or _codec_name(codec) not in MIXING_CODECS:
-            continue
-        nonzero_R = np.count_nonzero(values.reshape(len(values), -1), axis=1)
-        if nonzero_R.sum() < (1 - PRUNED_SHARE_MIN) * np.count_nonzero(nonzero_R) * values[0].size:
-            return (
-                f"warning: {name!r} looks pruned, but {_codec_name(codec)} also moves elements whose gradient is zero. "
-                "Apply the mask in the forward pass, as torch.nn.utils.prune does, or use int8 for this parameter."
-            )
-    return ""
+def fills_zeros(codec: Codec) -> bool:
+    """Return whether a codec spreads its error to elements whose gradient is zero, even if the gradient is masked."""
+    return _codec_name(codec) in ("onebit:rotate=false", "sign", "powersgd")
 
 
 def _codec_name(codec: object) -> str:

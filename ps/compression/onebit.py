@@ -65,12 +65,14 @@ class OneBit(Codec):
 
     def decode_add(self, frame: UInt8, out_N: Float32, weight: float) -> None:
         if self.is_rotated:
-            kernels.hadamard_decode_add(*onebit_rotated.unpack(frame), out_N, weight)
+            onebit_rotated.decode_add(frame, out_N, weight)
         else:
             kernels.onebit_decode_add(frame[HEADER_BYTES:], self.group, out_N, weight)
 
     def mean(self, frames: Sequence[UInt8], weights: Sequence[float], total: float, out_N: Float32) -> None:
-        if self.is_rotated and frames:
+        if self.is_rotated and any(map(onebit_rotated.is_masked, frames)):
+            super().mean(frames, weights, total, out_N)
+        elif self.is_rotated and frames:
             kernels.hadamard_mean([onebit_rotated.unpack(frame) for frame in frames], weights, total, out_N)
         else:
             kernels.onebit_mean([frame[HEADER_BYTES:] for frame in frames], weights, total, self.group, out_N)

@@ -6,7 +6,8 @@ NeurIPS 2021). Three measures keep the noise out of Adam's second moment: gradie
 rotation, a push uses the least-squares scale, and it feeds back only a sixteenth of the residual.
 
 Frame: the common header (flags `ROTATED` and `SCALED`, option = row width), a u32 seed, and the body that
-`ps.kernels.hadamard` describes.
+`ps.kernels.hadamard` describes. With the flag `MASKED`, one bit per element follows (least significant first), and an
+element whose bit is clear decodes to zero.
 """
 
 from __future__ import annotations
@@ -15,12 +16,17 @@ import struct
 import zlib
 from functools import cache
 
+import numpy as np
+
 from ps import kernels
 from ps.compression.base import Codec, Memory
 from ps.compression.frame import HEADER, VERSION, check_prefix, expect, refuse
+from ps.compression.gradient_mask import MaskDetector
+from ps.kernels.hadamard import BLOCK
 from ps.types import Float32, UInt8
 
-ROTATED, SCALED = 2, 4
+ROTATED, SCALED, MASKED = 2, 4, 8
+_FLAGS_OFFSET = 2
 # Shorter matrices would spend too many bits on column scales, and narrower ones on padding. They are encoded like
 # vectors, in rows of `VECTOR_WIDTH` elements.
 ROWS_MIN, COLUMNS_MIN, VECTOR_WIDTH = 8, 16, 1024
@@ -40,6 +46,50 @@ def encode(codec: Codec, grad_N: Float32, memory: Memory, frame: UInt8) -> int:
     return _PREFIX.size + body.size
 
 
+def mask_bytes(elements: int) -> int:
+    """Return the number of bytes that a mask adds to a frame."""
+    return -(-elements // 8)
+
+
+def mask_detector(memory: Memory) -> MaskDetector:
+    """Create the detector of the gradients that need `encode_masked`."""
+    width, scaled = _layout(memory.rows, memory.columns, memory.residual_N is not None)
+    width = width if width == memory.columns else min(BLOCK, memory.size)
+    return MaskDetector(memory.size // width, width, keeps_columns=scaled)
+
+
+def encode_masked(codec: Codec, grad_N: Float32, memory: Memory, frame: UInt8) -> int:
+    """Like `encode`, but zeros decode to zero and keep their residual. `frame` needs `mask_bytes` more space."""
+    nonzero_N, residual_N = grad_N != 0, memory.residual_N
+    if residual_N is not None:
+        held_N = residual_N * ~nonzero_N
+        residual_N *= nonzero_N
+    length = encode(codec, grad_N, memory, frame)
+    if residual_N is not None:
+        residual_N *= nonzero_N
+        residual_N += held_N
+    bits = np.packbits(nonzero_N, bitorder="little")
+    frame[_FLAGS_OFFSET] |= MASKED
+    frame[length : length + bits.size] = bits
+    return length + bits.size
+
+
+def is_masked(frame: UInt8) -> bool:
+    """Return whether a validated frame comes from `encode_masked`."""
+    return bool(frame.data[_FLAGS_OFFSET] & MASKED)
+
+
+def decode_add(frame: UInt8, out_N: Float32, weight: float) -> None:
+    """Decode a validated frame and accumulate it."""
+    if not is_masked(frame):
+        kernels.hadamard_decode_add(*unpack(frame), out_N, weight)
+        return
+    length, decoded_N = frame.size - mask_bytes(out_N.size), np.zeros_like(out_N)
+    kernels.hadamard_decode_add(*unpack(frame[:length]), decoded_N, weight)
+    decoded_N *= np.unpackbits(frame[length:], count=out_N.size, bitorder="little")
+    out_N += decoded_N
+
+
 def move(codec: Codec, w_N: Float32, view_N: Float32, memory: Memory, frame: UInt8) -> int | None:
     """Encode the server's values minus the worker's (`view_N`), and add the decoded difference to `view_N`.
 
@@ -53,10 +103,11 @@ def check(codec: Codec, frame: UInt8, rows: int, columns: int) -> None:
     """Raise FrameError unless the frame's header, length and block scales are valid for a slice of this shape."""
     flags, option = check_prefix(codec, frame, rows * columns)
     width, scaled = _layout(rows, columns, bool(flags & SCALED))
-    expect(codec, "flags", ROTATED | SCALED * scaled, flags)
+    length = frame_bytes(rows, columns, scaled)
+    expect(codec, "flags", ROTATED | SCALED * scaled, flags & ~MASKED)
     expect(codec, "option", width, option)
-    expect(codec, "length", frame_bytes(rows, columns, scaled), frame.size)
-    if not kernels.hadamard_valid(frame[_PREFIX.size :], rows * columns, width, scaled):
+    expect(codec, "length", length + (mask_bytes(rows * columns) if flags & MASKED else 0), frame.size)
+    if not kernels.hadamard_valid(frame[_PREFIX.size : length], rows * columns, width, scaled):
         refuse(codec, "block scale", "finite and in range", "a negative, oversized or non-finite one")
 
 

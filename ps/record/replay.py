@@ -40,7 +40,7 @@ from ps.server.replay_log.format import ParametersRegistered, RecordingEnd
 from ps.server.storage.values import checksum
 from ps.types import Array
 from ps.worker.encoding.array_store import WorkerArrays
-from ps.worker.encoding.encoder import EncodedFrame, Encoder, encoder_seed
+from ps.worker.encoding.encoder import EncodedFrame, Encoder, encoder_seed, outlier_limit
 
 
 @dataclass(frozen=True)
@@ -268,6 +268,7 @@ class Replay:
         if worker not in self._encoders:
             seed = encoder_seed(self.config.seed, worker)
             self._encoders[worker] = Encoder(self.keyspace, self.values.codecs, self.values.pool, seed)
+            self._encoders[worker].limit = outlier_limit(self.config, self.config.workers)
         self._encoders[worker].has_stateful_optimizer = bool(self.values.optimizer.state)
         return self._encoders[worker]
 

@@ -17,22 +17,32 @@ import numpy as np
 
 from ps import kernels
 from ps.buffer_pool import Buffer, Pool
-from ps.compression import factors, partial_slice_push
+from ps.compression import factors, onebit_rotated, partial_slice_push
+from ps.compression.accuracy_loss import fills_zeros
 from ps.compression.base import Codec, Memory
 from ps.compression.factors import Factors
+from ps.compression.gradient_mask import MaskDetector
 from ps.compression.onebit import uses_rotation
 from ps.compression.slice_codecs import FACTORS, PARTIAL_BUNDLE, RAW, Codecs, Frame
+from ps.config import RunConfig
 from ps.errors import ConfigError, FrameError
 from ps.keyspace import Keyspace
-from ps.types import Array, Float
+from ps.types import Array, Float, Float32
 from ps.worker.encoding.shared_slice_pushes import PartialGradient
 
 log = logging.getLogger("ps")
+
+MASKED_PUSHES_TO_WARN = 16  # in a row
 
 
 def encoder_seed(seed: int | None, rank: int) -> int:
     """Derive the seed for a worker's stochastic codecs from the run's seed and the worker's rank."""
     return ((seed or 0) << 20) + rank
+
+
+def outlier_limit(config: RunConfig, workers: int) -> float | None:
+    """Return the bound for the elements of one worker's gradient if the servers clip the mean of all."""
+    return None if config.clip_value is None else config.clip_value * max(workers, config.workers_max or 0)
 
 
 class EncodedFrame:
@@ -68,6 +78,9 @@ class Encoder:
         self.has_stateful_optimizer = False  # whether the run's optimizer has state, such as momentum
         self.stateful_overrides: dict[int, bool] = {}  # the same, for slices with an optimizer override
         self.limit: float | None = None  # element-wise bound before rotated encoding, if the servers clip values
+        self.warns_of_masks = False  # warn once if a codec fills in the zeros of a masked gradient
+        self._masks: dict[int, MaskDetector] = {}
+        self._masked_pushes: dict[int, int] = {}  # by slice: how many of the latest pushes in a row looked masked
         self._codec: dict[int, Codec | None] = {}
         self._needs_dense: set[int] = set()  # slices whose factored push was rejected
 
@@ -89,11 +102,7 @@ class Encoder:
             self._needs_dense.discard(slice_id)
             return EncodedFrame(RAW, self._with_residual(slice_id, grad))
         rows, columns = self._shape(slice_id)
-        frame = self.pool.take("uint8", codec.bytes_max(rows, columns))
-        values_N = grad.array
-        if self.limit is not None and uses_rotation(codec):  # an outlier would stay in the residual of its whole block
-            values_N = np.clip(values_N, -self.limit, self.limit)
-        length = codec.encode(values_N, memory, frame.array)
+        frame, length = self._encode(slice_id, codec, grad.array)
         try:
             codec.check(frame.array[:length], rows, columns)
         except FrameError as error:  # gradient plus residual overflowed, although each was finite
@@ -113,6 +122,39 @@ class Encoder:
         frame.release()
         grad.release()
         return EncodedFrame(RAW, self._with_residual(slice_id, raw))
+
+    def _encode(self, slice_id: int, codec: Codec, grad_N: Float32) -> tuple[Buffer, int]:
+        """Return a buffer that starts with the gradient's frame, and the frame's length."""
+        memory = self.memory[slice_id]
+        nbytes = codec.bytes_max(memory.rows, memory.columns)
+        if uses_rotation(codec):
+            if self.limit is not None:  # an outlier would stay in the residual of its whole block
+                grad_N = np.clip(grad_N, -self.limit, self.limit)
+            if self._mask(slice_id).observe(grad_N):
+                frame = self.pool.take("uint8", nbytes + onebit_rotated.mask_bytes(memory.size))
+                return frame, onebit_rotated.encode_masked(codec, grad_N, memory, frame.array)
+        elif self.warns_of_masks and fills_zeros(codec):
+            self._watch_for_mask(slice_id, grad_N)
+        frame = self.pool.take("uint8", nbytes)
+        return frame, codec.encode(grad_N, memory, frame.array)
+
+    def _watch_for_mask(self, slice_id: int, grad_N: Float32) -> None:
+        is_masked = self._mask(slice_id).observe(grad_N)
+        self._masked_pushes[slice_id] = self._masked_pushes.get(slice_id, 0) + 1 if is_masked else 0
+        if self._masked_pushes[slice_id] == MASKED_PUSHES_TO_WARN:
+            self.warns_of_masks = False
+            log.warning(
+                "The gradient of %s is sparse or masked, but its codec also moves elements whose gradient is zero. If "
+                "they must stay fixed, as pruned weights do, use onebit with its default options, or int8.",
+                self.keyspace.describe(slice_id),
+            )
+
+    def on_pruned(self, slice_id: int, is_zeroed_N: Array) -> None:
+        """Drop the residual of weights that the script has set to zero, and expect it to mask their gradient."""
+        if (residual_N := self.residual(slice_id)) is not None:
+            residual_N[is_zeroed_N] = 0
+        if slice_id in self._masks:
+            self._masks[slice_id].forget()
 
     def _pack_partial(self, slice_id: int, grad: PartialGradient, lr: float) -> EncodedFrame:
         """Encode gradients for some of a slice's parameters uncompressed, adding and clearing only their residuals."""
@@ -174,9 +216,14 @@ class Encoder:
         """Return a copy of the codec state for a checkpoint, keyed by slice name."""
         return {
             self.keyspace.describe(slice_id): {**_export(memory), "owed": slice_id in self._needs_dense}
-            | ({"rotated": True} if uses_rotation(self.codec(slice_id)) else {})
+            | self._rotation_state(slice_id)
             for slice_id, memory in self.memory.items()
         }
+
+    def _rotation_state(self, slice_id: int) -> dict[str, Any]:
+        if not uses_rotation(self.codec(slice_id)):
+            return {}
+        return {"rotated": True, "zeros": self._mask(slice_id).history_RC.copy()}
 
     def can_load_state(self, state: Mapping[str, Any]) -> bool:
         """Return whether `state` is non-empty and all slices in it are registered."""
@@ -196,6 +243,7 @@ class Encoder:
             )
         self.memory.clear()
         self._needs_dense.clear()
+        self._masks.clear()
         for name, saved in state.items():
             slice_id = ids[name]
             if self.codec(slice_id) is not None or self.codecs.has_error_feedback(self.keyspace.slices[slice_id]):
@@ -205,6 +253,8 @@ class Encoder:
                 if uses_rotation(self.codec(slice_id)) and not saved.get("rotated"):
                     # Other codecs can hold back a large residual. Delivering it within a few steps spikes the loss.
                     del self.memory[slice_id]
+                elif np.shape(saved.get("zeros")) == self._mask(slice_id).history_RC.shape:
+                    np.copyto(self._mask(slice_id).history_RC, saved["zeros"])
 
     # ---- internals--------------------------------------------------------------------------------------------------
 
@@ -217,6 +267,11 @@ class Encoder:
             else:
                 self.memory[slice_id] = codec.memory(*self._shape(slice_id), self._seed(slice_id))
         return self.memory[slice_id]
+
+    def _mask(self, slice_id: int) -> MaskDetector:
+        if slice_id not in self._masks:
+            self._masks[slice_id] = onebit_rotated.mask_detector(self._memory(slice_id))
+        return self._masks[slice_id]
 
     def _shape(self, slice_id: int) -> tuple[int, int]:
         item = self.keyspace.slices[slice_id]

@@ -20,7 +20,7 @@ from ps.worker.core.actions import PushHandle
 from ps.worker.core.clocks_and_versions import can_reproduce_updates
 from ps.worker.core.session import Session
 from ps.worker.encoding.array_store import WorkerArrays
-from ps.worker.encoding.encoder import EncodedFrame, encoder_seed
+from ps.worker.encoding.encoder import EncodedFrame, encoder_seed, outlier_limit
 from ps.worker.io.clock_and_network import Driver
 
 
@@ -50,8 +50,8 @@ class WorkerContext:
         seed = encoder_seed(self.config.seed, self.rank)
         self.arrays = WorkerArrays(self.keyspace, model.cadence, has_cache, codecs, seed, driver.empty)
         self.arrays.encoder.has_stateful_optimizer = bool(self.optimizer.state)
-        if self.config.clip_value is not None:  # the servers clip the mean over the workers
-            self.arrays.encoder.limit = self.config.clip_value * max(self.size, self.config.workers_max or 0)
+        self.arrays.encoder.limit = outlier_limit(self.config, self.size)
+        self.arrays.encoder.warns_of_masks = self.rank == 0
         self.stopped: Stop | None = None
         self.blocker: Waiting | None = None  # the controller's latest report of the worker that blocks this one
         self.status_replies = 0  # number of replies that have identified a blocking worker

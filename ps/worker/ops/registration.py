@@ -10,7 +10,7 @@ import numpy as np
 
 from ps import wire
 from ps.buffer_pool import Buffer, Pool
-from ps.compression.accuracy_loss import accuracy_warnings, pruning_warning
+from ps.compression.accuracy_loss import accuracy_warnings
 from ps.compression.startup_summary import describe_compression
 from ps.config.auto_compression import AUTO, with_selected_codec
 from ps.config.pipeline import count_pipelines
@@ -101,7 +101,6 @@ class Registrar:
             parameters = [parameters[index] for index in reply.order_P.tolist()]
         ids = self._place(parameters, optimizer, reply)
         if reply.initialize:
-            self._announce(lambda: self._pruning_warning(values))
             self._initialize(ids, values, timeout_s)
             worker.post(CONTROLLER, RegistrationReady(WorkerId(worker.rank), worker.incarnation, number))
             self._await_reply(number, timeout_s)
@@ -144,13 +143,6 @@ class Registrar:
         new = accuracy_warnings(used, worker.optimizer, worker.config.model()) - self._warnings
         self._warnings |= new
         return "\nps: ".join(sorted(new))
-
-    def _pruning_warning(self, values: Mapping[str, Array | Table]) -> str:
-        keyspace, encoder = self._worker.keyspace, self._worker.arrays.encoder
-        arrays = {name: array for name, array in values.items() if not isinstance(array, Table) and array.size}
-        return pruning_warning(
-            (name, array, encoder.codec(keyspace.slices_of[name][0])) for name, array in arrays.items()
-        )
 
     def _announce(self, build_text: Callable[[], str]) -> None:
         """Print a run-wide notice from the first incarnation of rank 0. Other workers do not build the text."""

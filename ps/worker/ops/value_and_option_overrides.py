@@ -84,6 +84,8 @@ class OverrideQueue:
                 if array is not None:
                     span = slice(piece.offset, piece.offset + piece.stop - piece.start)
                     written_N[span] = array.reshape(-1)[piece.start : piece.stop]
+            if not written_N.all():
+                self._worker.arrays.encoder.on_pruned(slice_id, written_N == 0)
             if (cached_N := self._worker.arrays.cache.get(slice_id)) is not None:
                 apply_written(written_N, cached_N)
             apply_written(written_N, self._written.setdefault(slice_id, written_N))

@@ -118,30 +118,6 @@ def test_codec_that_encodes_nothing_is_not_reported(capsys):
     assert printed_warnings(capsys, 8, ps.Options(), compression="sign") == []
 
 
-@pytest.mark.parametrize(
-    ("codec", "initial", "is_reported"),
-    [
-        ("onebit", np.tril(np.ones((64, 64))), True),
-        ("int8", np.tril(np.ones((64, 64))), False),
-        ("onebit", np.zeros((64, 64)), False),
-        ("onebit", np.outer(np.arange(64) % 2, np.ones(64)), False),
-    ],
-    ids=["pruned", "int8", "zero-initialized", "unused rows"],
-)
-def test_pruned_matrix_is_reported_exactly_if_its_zeros_would_move(codec, initial, is_reported, capsys):
-    mask, random = initial != 0, np.random.default_rng(0)
-
-    def train(client):
-        client.register({"w": initial.astype(np.float32)})
-        for _ in range(3):
-            client.push_pull({"w": (mask * random.normal(size=mask.shape)).astype(np.float32)})
-
-    with ps.LocalCluster(workers=1, seed=1, compression=codec) as cluster:
-        cluster.run(train)
-        assert cluster.pull()["w"][~mask].any() == is_reported
-    assert ("'w' looks pruned" in capsys.readouterr().err) == is_reported
-
-
 def test_clipped_outlier_does_not_stay_in_the_residual():
     target = np.random.default_rng(0).normal(size=(32, 64)).astype(np.float32)
 
