@@ -29,7 +29,8 @@ class StateRestorer:
         load: Applies one value. Its arguments are the entry's name, the value and the saved state that holds it.
 
     Attributes:
-        knows_clock: The script has read the clock, or has restored state of its own that may hold a step count.
+        has_read_clock: The script has read the clock.
+        knows_clock: It has done so, or has restored state of its own that may hold a step count.
         uses_data: The script takes its batches from `ps.data` or a sampler.
         is_released: The script has declared its setup finished, so nothing is applied a second time.
     """
@@ -42,7 +43,7 @@ class StateRestorer:
         load: Callable[[str, Any, SavedState], None],
     ) -> None:
         self._worker, self._sources, self._states, self._load = worker, sources, states, load
-        self.knows_clock = self.uses_data = self.is_released = False
+        self.has_read_clock = self.knows_clock = self.uses_data = self.is_released = False
         self._restored: dict[str, SavedState] = {}
         self._overridden: set[str] = set()
         self._digests: dict[str, int] = {}  # of the script's own entries, right after they were restored
@@ -65,7 +66,8 @@ class StateRestorer:
 
     def note_clock_read(self, module: str) -> None:
         """Record that code in `module` has read the clock."""
-        self.knows_clock |= not module.startswith(BUILT_IN_PREFIX) or module == "ps.client.aio"
+        if not module.startswith(BUILT_IN_PREFIX) or module == "ps.client.aio":
+            self.has_read_clock = self.knows_clock = True
 
     def rewind(self) -> None:
         """Treat the points reached so far as part of the setup code."""

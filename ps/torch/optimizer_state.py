@@ -26,7 +26,7 @@ from ps.torch.checkpoint_state import (
     optimizer_state,
 )
 from ps.torch.optimizer_map import group_lr
-from ps.torch.phase_changes import FrozenParameters, check_added_groups
+from ps.torch.phase_changes import FrozenParameters, check_added_groups, early_phase_error
 from ps.torch.scheduler_tracking import (
     GROUP_SETTINGS,
     SchedulerProgress,
@@ -63,6 +63,7 @@ class OptimizerState:
         self._reported: set[str] = set()
         self._frozen = FrozenParameters(name_of)
         self._new_groups: dict[int, Plain] = {}  # by index: options of groups that appeared before a finished epoch
+        self._lacks_own_rates = False  # restoring has discarded the rates that the script set before a finished epoch
         self.add_groups()
         if client._worker.start_clock:  # a scheduler may step in finished epochs, which PyTorch would warn about
             optimizer._opt_called = optimizer.inner._opt_called = True
@@ -209,6 +210,10 @@ class OptimizerState:
         if point is StepPoint.UPDATE:
             self._check_groups()
             self._check_rates()
+        own_rates, is_first = self._rates, not self._has_restored
+        if self._lacks_own_rates and point is StepPoint.UPDATE and own_rates == self._restored_rates:
+            raise early_phase_error("set a learning rate", self._client._job_epoch, self._client.clock)
+        self._lacks_own_rates &= own_rates == self._restored_rates
         if is_restore or not (self._has_restored and all(tracked.is_restored for tracked in self._schedulers)):
             self._has_restored = True
             self._restore_groups()
@@ -216,17 +221,36 @@ class OptimizerState:
             self._restored_rates = self._rates
         if is_restore and "schedule" in self._saved:
             self._frozen.restore(self._saved["schedule"][0].get("requires_grad", {}))
-        self._hold_back_additions(point, restorer.knows_clock)
+        if restorer.has_read_clock:
+            self._check_early_changes(point, own_rates if is_first else None)
+        self._hold_back_groups(point)
 
     def _check_groups(self) -> None:
         schedule, saved = self._saved.get("schedule", NOT_SAVED)
         if saved is not None and saved.clock <= self._client.clock and not saved.is_approximate:
             check_added_groups(self._group_names(), schedule, self._client.clock)
 
-    def _hold_back_additions(self, point: StepPoint, knows_clock: bool) -> None:
-        """Keep replayed end-of-epoch code from advancing groups and schedulers that were created after that epoch.
+    def _check_early_changes(self, point: StepPoint, own_rates: list[float] | None) -> None:
+        """Refuse what the script has done at the top of an epoch because the clock is further than it was then.
 
-        A resumed script that tests `client.clock` creates them too early, because the clock is at the epoch's end.
+        Args:
+            own_rates: The rates that the script had set, if this point has replaced them for the first time.
+        """
+        client, (_, saved) = self._client, self._saved.get("schedule", NOT_SAVED)
+        if saved is None or client._worker.joins_late or client._epoch is None or saved.clock != client.clock:
+            return
+        if point <= min(saved.point, StepPoint.BATCH):
+            for tracked in self._schedulers:
+                if not tracked.is_restored:
+                    raise early_phase_error(f"created a {tracked.kind}", client._epoch, client.clock)
+        if point is StepPoint.EPOCH_END and own_rates is not None and not self._schedulers:
+            configured = [from_plain(options)["lr"] for options in self._configured]
+            self._lacks_own_rates = own_rates not in (configured, self._rates)
+
+    def _hold_back_groups(self, point: StepPoint) -> None:
+        """Keep replayed end-of-epoch code from advancing groups that were added after that epoch.
+
+        A resumed script that tests `client.clock` adds them too early, because the clock is at the epoch's end.
         """
         schedule, saved = self._saved.get("schedule", NOT_SAVED)
         if saved is None or saved.clock != self._client.clock or not self._client._is_epoch_empty:
@@ -237,12 +261,6 @@ class OptimizerState:
             for index, name in enumerate(self._group_names()):
                 if name not in schedule["names"] and "initial_lr" not in self.optimizer.param_groups[index]:
                     self._new_groups[index] = self._configured[index]  # `add_param_group` came after the schedulers
-            for tracked in self._schedulers:
-                if not tracked.is_restored and knows_clock:
-                    self._report(
-                        f"{tracked.kind} is not in the checkpoint and may be stepped once too often. Create it based "
-                        "on the epoch instead of client.clock."
-                    )
 
     def end_setup(self) -> None:
         """Release the saved state."""

@@ -1,6 +1,7 @@
 """Changes that a script makes to an optimizer in mid-run, which a process that continues the job may not repeat.
 
-`if epoch == 2: unfreeze()` does not run in a process that starts in epoch 3.
+`if epoch == 2: unfreeze()` does not run in a process that starts in epoch 3. `if client.clock >= 800` at the top of
+an epoch runs too early in a process that passes through the epoch that ends at that clock.
 """
 
 from __future__ import annotations
@@ -51,3 +52,12 @@ def check_added_groups(names: list[str], schedule: Mapping[str, Any], clock: int
             f"{saved[len(names)]!r} again. Write `if epoch >= N and not added` instead of `if epoch == N`. To drop the "
             "group on purpose, call client.end_setup() first."
         )
+
+
+def early_phase_error(change: str, epoch: int | None, clock: int) -> ConfigError:
+    """Return the error for a change that the script has made by the clock, in an epoch that began before that clock."""
+    return ConfigError(
+        f"The job continues in epoch {epoch} at clock {clock}, but the script has read client.clock and {change} that "
+        "the checkpoint does not have. Between epochs, test the epoch instead of the clock: `if epoch >= N`. To make "
+        "the change on purpose, call client.end_setup() first."
+    )

@@ -62,6 +62,45 @@ def test_group_that_the_script_does_not_add_again_is_refused(tmp_path):
         list(run_and_resume(tmp_path, 14, train))
 
 
+def switch_rate(client, is_due, change):
+    torch.manual_seed(0)
+    data, model = (
+        TensorDataset(torch.randn(8 * STEPS_PER_EPOCH, 6), torch.randn(8 * STEPS_PER_EPOCH, 1)),
+        nn.Linear(6, 1),
+    )
+    optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.05), model, client)
+    sampler, scheduler, has_switched = DistributedSampler(data, client=client), None, False
+    for epoch in range(sampler.start_epoch, 5):
+        sampler.set_epoch(epoch)
+        if is_due(epoch, client.clock) and not has_switched:
+            has_switched = change != "rate in every epoch"
+            if change == "scheduler":
+                scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.7)
+            else:
+                optimizer.param_groups[0]["lr"] = 0.01
+        for x, y in DataLoader(data, 8, sampler=sampler):
+            optimizer.zero_grad()
+            nn.functional.mse_loss(model(x), y).backward()
+            optimizer.step()
+        if scheduler is not None:
+            scheduler.step()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize("clock", [7, 8, 14, 16])
+@pytest.mark.parametrize("change", ["scheduler", "rate", "rate in every epoch"])
+@pytest.mark.parametrize("by", ["epoch", "clock"])
+def test_rate_switch_resumes_bitwise_or_is_refused_if_the_clock_makes_it_early(by, change, clock, tmp_path):
+    is_due = {"epoch": lambda epoch, clock: epoch >= 2, "clock": lambda epoch, clock: clock >= 2 * STEPS_PER_EPOCH}[by]
+    runs = run_and_resume(tmp_path, clock, partial(switch_rate, is_due=is_due, change=change))
+    expected = next(runs)
+    if (by, clock) == ("clock", 8) and change != "rate in every epoch":
+        with pytest.raises(ps.ConfigError, match="test the epoch instead of the clock"):
+            next(runs)
+    else:
+        torch.testing.assert_close(list(runs), [expected], rtol=0, atol=0)
+
+
 def average_epochs(client, epochs):
     torch.manual_seed(0)
     data, model = TensorDataset(torch.randn(16, 6), torch.randn(16, 1)), nn.Linear(6, 1)
