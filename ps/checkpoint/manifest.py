@@ -83,6 +83,11 @@ class Manifest(BaseModel, frozen=True, ser_json_inf_nan="strings"):
         """Whether the job stopped in mid-round, so that the workers' files hold the local steps of that round."""
         return bool(self.job.get("cuts_round"))
 
+    @property
+    def optimizer_spec(self) -> str:
+        """The server optimizer of the saved run."""
+        return self.optimizer or self.config.get("optimizer") or consistency(self.config["consistency"]).OPTIMIZER
+
     def for_workers(self, workers: int) -> Manifest:
         """Return the manifest with the clocks at which a job of this size resumes.
 

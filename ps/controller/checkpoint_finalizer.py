@@ -27,6 +27,7 @@ from ps.controller.exit_states import add_worker_states, delete_exit_files
 from ps.controller.resume import restore_controller
 from ps.errors import ConfigError
 from ps.intervals import Spans, union
+from ps.optim import optimizer
 
 UNSAVED_OPTIONS = {"checkpoint_keep", "max_skipped_steps"}  # irrelevant to a resume, and unknown to older releases
 
@@ -98,10 +99,20 @@ def enable_checkpoints(
         checkpoints.schedule_after(manifest.clock)
         controller.leases.done = _completed_ranges(series.store, manifest)
         has_unequal_clocks = len(set(manifest.clocks.values())) > 1
-        controller.data.restore(
-            manifest.job.get("data", {}), _data_positions(series.store, manifest), has_unequal_clocks
-        )
+        positions, holder_of = _data_positions(series.store, manifest), _holder_of_unsent_steps(config, manifest)
+        controller.data.restore(manifest.job.get("data", {}), positions, has_unequal_clocks, holder_of)
         controller.data.unsent_until = manifest.clock if manifest.has_unsent_steps else -1
+
+
+def _holder_of_unsent_steps(config: RunConfig, manifest: Manifest) -> Callable[[int], int] | None:
+    """Return a function from a saved data rank to the one that restores its local steps, as `ReplicaRestorer` does.
+
+    There is none without such steps, or if every worker restores their mean.
+    """
+    is_averaged = len(manifest.workers) != config.workers and optimizer(manifest.optimizer_spec).TAKES != "sum"
+    if is_averaged or not manifest.has_unsent_steps:
+        return None
+    return lambda rank: rank % (config.workers // config.parts)
 
 
 def _completed_ranges(store: CheckpointStore, manifest: Manifest) -> dict[str, Spans]:

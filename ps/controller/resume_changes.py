@@ -19,7 +19,7 @@ def saved_config(manifest: Manifest) -> RunConfig:
 def resumed_optimizer(config: RunConfig, manifest: Manifest) -> ResumedOptimizer:
     """Return the optimizer whose state the servers restore, if any, and the one that the run defaults to."""
     saved, model = saved_config(manifest), config.model()
-    old = manifest.optimizer or saved.optimizer or saved.model().OPTIMIZER
+    old = manifest.optimizer_spec
     return ResumedOptimizer(old if have_same_updates(saved.model(), model) else "", config.optimizer or model.OPTIMIZER)
 
 

@@ -59,7 +59,6 @@ class DatasetRecord:
     next_epochs: dict[int, int] = field(default_factory=dict)  # the epoch of each rank's next batch, as last reported
     dropped: set[int] = field(default_factory=set)  # data ranks whose stream no worker will continue
     step_period: tuple[int, int] = (1, 0)  # clocks per batch, and a clock at which a batch began
-    round_starts: dict[int, int] = field(default_factory=dict)  # by rank: cursors before the restored unsent steps
     lease_keys: dict[int, int] = field(default_factory=dict)
     suspended: set[int] = field(default_factory=set)  # ranks whose replacement will continue their stream
     joiners: dict[int, int] = field(default_factory=dict)  # rank -> clock, for those without a place in the split
@@ -242,13 +241,14 @@ class DataProgress:
 
     def _return_unsent(self, record: DatasetRecord, rank: int) -> None:
         """Take back the batches of the local steps that a lost worker had restored, but never sent."""
-        if record.static is None or (start := record.round_starts.pop(rank, None)) is None:
+        if (static := record.static) is None:
             return
-        share = record.static.shares[rank // self._stages]
-        if start >= share.stream.base and self._stages == 1:
-            share.cursor = record.cursors[rank] = start
-        else:
-            self.warnings.append(f"Worker {rank} was lost before it had sent the local steps in the checkpoint.")
+        holder = rank // self._stages
+        if any(other != holder and other in static.participants for other in static.held_by(holder)):
+            self.warnings.append(f"Worker {rank} was lost with local steps that it had taken over from a removed one.")
+        static.settle_unsent(holder, is_lost=True)
+        if rank in record.cursors:
+            record.cursors[rank] = static.shares[holder].cursor
 
     def _record_loss(
         self,
@@ -340,9 +340,10 @@ class DataProgress:
         assert record.static is not None
         share, first = record.static.shares[rank // self._stages], rank - rank % self._stages
         record.cursors[rank] = max(cursor, record.cursors.get(rank, 0), share.cursor)
-        share.cursor = min(
-            record.cursors[other] for other in range(first, first + self._stages) if other in record.cursors
-        )
+        stages = range(first, first + self._stages)
+        before, share.cursor = share.cursor, min(record.cursors[other] for other in stages if other in record.cursors)
+        if share.unsent is not None and share.cursor > before:
+            record.static.settle_unsent(rank // self._stages, is_lost=False)
 
     # Assignment
 
@@ -485,11 +486,13 @@ class DataProgress:
         saved: Mapping[str, Any],
         positions: Mapping[tuple[str, int], Mapping[str, Any]],
         has_unequal_clocks: bool = False,
+        holder_of: Callable[[int], int] | None = None,
     ) -> None:
         """Restore the result of `to_json`, advanced by each saved worker's position by (dataset, rank).
 
         Args:
             has_unequal_clocks: The workers resume at different clocks.
+            holder_of: See `StaticShares.restore_unsent`.
         """
         self._has_common_clock &= not has_unequal_clocks
         for name, data in saved.items():
@@ -498,11 +501,13 @@ class DataProgress:
             fields["step_period"] = data.get("period", 1), 0
             static = StaticShares.from_json(data, self._keys) if "shares" in data else None
             self.records[name] = DatasetRecord(name, static=static, is_restored=True, **fields)
+            if static is not None:
+                own = {rank // self._stages: at for (dataset, rank), at in positions.items() if dataset == name}
+                static.restore_unsent({rank: at.get("round_start", -1) for rank, at in own.items()}, holder_of)
         for (name, rank), position in positions.items():
             if name in self.records and (static := self.records[name].static) is not None:
                 share = static.shares[rank // self._stages]
                 share.cursor = position["cursor"]
-                self.records[name].round_starts[rank] = position.get("round_start", -1)
                 share.skipped = union([*share.skipped, *map(tuple, position["skipped"])])
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -29,10 +29,18 @@ class Share:
     stream: Stream = field(default_factory=Stream)
     cursor: int = 0  # as last reported; the worker may be further
     skipped: Spans = field(default_factory=list)  # indices of batches that were passed over
+    # Local steps from a checkpoint that have not reached the servers: their first batch, and the data rank that holds
+    # them. The stream keeps those batches, so that they can be taken back.
+    unsent: tuple[int, int] | None = None
 
-    def count(self) -> Counter[str]:
-        """Count the examples of the batches from the stream's base to the cursor."""
-        counts, handled = Counter[str](), union([(self.stream.base, self.cursor)])
+    @property
+    def sent_cursor(self) -> int:
+        """The index below which all batches have reached the servers."""
+        return self.cursor if self.unsent is None else self.unsent[0]
+
+    def count(self, end: int) -> Counter[str]:
+        """Count the examples of the batches from the stream's base to `end`."""
+        counts, handled = Counter[str](), union([(self.stream.base, end)])
         trained = difference(handled, self.skipped)
         for start, stop in trained:
             counts += self.stream.count(start, stop)
@@ -63,7 +71,7 @@ class StaticShares:
         """Count the trained, repeated and skipped examples."""
         latest = max(share.position(share.cursor) for share in self.shares.values())
         tails = Counter(skipped=self.split.dropped_until(self.split.epoch_of(max(latest, 0)) - 1))
-        return sum((share.count() for share in self.shares.values()), self._counts + tails)
+        return sum((share.count(share.cursor) for share in self.shares.values()), self._counts + tails)
 
     def earliest_epoch(self) -> int:
         """Return the epoch of the last batch that the slowest participant has trained."""
@@ -79,6 +87,31 @@ class StaticShares:
         if latest <= 0 and self.split.spans == [(0, self.split.examples)]:
             return 0
         return self.split.epoch_of(latest - 1) + 1
+
+    def restore_unsent(self, round_starts: Mapping[int, int], holder_of: Callable[[int], int] | None) -> None:
+        """Note the local steps in a checkpoint. Call it before the cursors move to those of the checkpoint.
+
+        Args:
+            round_starts: By data rank, the cursor at its last exchange, or -1 if it made none since it had started.
+            holder_of: Maps a saved data rank to the one that restores its steps. None if no single loss can drop any.
+        """
+        for rank, share in self.shares.items():
+            start, holder = share.unsent or (share.cursor, rank)
+            if round_starts.get(holder, -1) >= 0:
+                start = round_starts.get(rank, share.cursor)
+            share.unsent = (start, holder_of(holder)) if holder_of is not None and holder in round_starts else None
+
+    def held_by(self, holder: int) -> list[int]:
+        """Return the data ranks whose unsent local steps `holder` has restored."""
+        return [rank for rank, share in self.shares.items() if share.unsent is not None and share.unsent[1] == holder]
+
+    def settle_unsent(self, holder: int, is_lost: bool) -> None:
+        """Record that a data rank has sent the local steps that it restored, or take back their batches."""
+        for share in map(self.shares.__getitem__, self.held_by(holder)):
+            if is_lost:
+                share.cursor = share.sent_cursor
+                share.skipped = difference(share.skipped, [(share.cursor, ENDLESS)])
+            share.unsent = None
 
     def resplit(
         self,
@@ -137,9 +170,10 @@ class StaticShares:
     def _replace_streams(self, split: Split, ranks: list[int], kept: Mapping[int, int]) -> None:
         self._counts["skipped"] += self.split.dropped_until(split.epoch)
         for rank, share in self.shares.items():
-            self._counts += share.count()
-            share.stream = Stream(share.stream.between(share.cursor, kept[rank]), share.cursor)
-            share.skipped = difference(share.skipped, [(0, share.cursor)])
+            base = share.sent_cursor
+            self._counts += share.count(base)
+            share.stream = Stream(share.stream.between(base, kept[rank]), base)
+            share.skipped = difference(share.skipped, [(0, base)])
         for slot, rank in enumerate(ranks):
             self.shares[rank].stream.pieces.append(Piece(split, slot, split.start_of(slot)))
         self.split = split
@@ -148,6 +182,7 @@ class StaticShares:
         """Convert the streams and counts to plain data for `from_json`."""
         shares = [
             {"rank": rank, "cursor": share.cursor, "skipped": list(share.skipped), **share.stream.to_json()}
+            | ({} if share.unsent is None else {"unsent": list(share.unsent)})
             for rank, share in sorted(self.shares.items())
         ]
         return {"shares": shares, "counts": dict(self._counts)}
@@ -159,5 +194,7 @@ class StaticShares:
             item["rank"]: Share(next(keys), Stream.from_json(item), item["cursor"], union(map(tuple, item["skipped"])))
             for item in data["shares"]
         }
+        for item in data["shares"]:
+            shares[item["rank"]].unsent = tuple(item["unsent"]) if "unsent" in item else None
         pieces = [piece for share in shares.values() for piece in share.stream.pieces]
         return cls(next(piece.split for piece in pieces if piece.stop == ENDLESS), shares, data["counts"])

@@ -36,11 +36,6 @@ class ResumedJob:
         self.removed = [rank for rank in sorted(self.manifest.workers) if rank >= config.workers]
 
     @property
-    def optimizer_spec(self) -> str:
-        """The server optimizer of the saved run."""
-        return self.manifest.optimizer or self.manifest.config.get("optimizer") or self.model.OPTIMIZER
-
-    @property
     def adopted(self) -> list[int]:
         """The removed ranks whose unsent updates this worker takes over. They belong to its pipeline stage."""
         return [rank for rank in self.removed if rank % self._worker.config.workers == self._worker.rank]
@@ -100,7 +95,7 @@ class ResumedJob:
                     scale = other["lr"] / merged["lr"] if other["lr"] and merged["lr"] else 1.0
                     merged["arrays"]["residual"] = merged["arrays"]["residual"] + scale * other["arrays"]["residual"]
                     merged["owed"] |= other["owed"]
-        if self._worker.session.is_synchronous and optimizer(self.optimizer_spec).TAKES == "mean":
+        if self._worker.session.is_synchronous and optimizer(self.manifest.optimizer_spec).TAKES == "mean":
             share = self._worker.config.workers / len(self.manifest.workers)  # each residual now weighs more
             for arrays in (saved["arrays"] for saved in own.values() if "residual" in saved["arrays"]):
                 arrays["residual"] = share * arrays["residual"]

@@ -176,9 +176,32 @@ def test_slow_worker_does_not_wait_at_a_barrier_that_a_fast_one_had_passed(model
     assert set(np.abs(finish(train, tmp_path, consistency=model)["a"][:120])) == {3}
 
 
-def test_others_repeat_the_saved_steps_of_a_worker_that_is_dropped_in_the_resumed_round(tmp_path):
+@pytest.mark.parametrize(
+    ("workers", "lost", "stops"), [(3, 1, 1), (3, 1, 2), (2, 0, 1), (2, 0, 2), (2, 1, 1), (4, 1, 1)]
+)
+def test_others_repeat_the_saved_steps_of_a_worker_that_is_dropped_in_the_resumed_round(workers, lost, stops, tmp_path):
+    """With 2 workers, rank 0 also holds the steps of the removed rank."""
     train = partial(epochs_with_barriers, log={}, pace=PACES["equal"])
     launch(train, tmp_path, stop, 36.0, consistency=LOCAL)
-    assert manifests(tmp_path)[-1].has_unsent_steps
-    launch(train, tmp_path, lambda sim: sim.kill_worker(1), 3.0, consistency=LOCAL)
+    if stops == 2:
+        launch(train, tmp_path, stop, 2.5, consistency=LOCAL, workers=workers)
+    assert len(manifests(tmp_path)) == stops and all(manifest.has_unsent_steps for manifest in manifests(tmp_path))
+    launch(train, tmp_path, lambda sim: sim.kill_worker(lost), 1.0, consistency=LOCAL, workers=workers)
     assert set(np.abs(finish(train, tmp_path, consistency=LOCAL)["a"][:120])) == {3}
+
+
+def test_pipeline_that_is_dropped_in_the_resumed_round_loses_no_example(tmp_path):
+    def train(client):
+        name = NAMES[client.part]
+        client.register({name: np.zeros(1024, np.float32)})
+        for (indices,) in ps.data.shard((np.arange(120),), client, batch=2, epochs=2):
+            client.pull([name])
+            client.spend(2.0)
+            client.push({name: np.bincount(indices, minlength=1024).astype(np.float32)})
+            client.tick()
+
+    options = {"consistency": LOCAL, "workers": 4, "parts": 2}
+    launch(train, tmp_path, stop, 36.0, **options)
+    assert manifests(tmp_path)[-1].has_unsent_steps
+    launch(train, tmp_path, lambda sim: sim.kill_worker(3), 1.0, **options)
+    assert set(np.abs(finish(train, tmp_path, **options)[NAMES[1]][:120])) == {2}
