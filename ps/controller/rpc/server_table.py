@@ -14,6 +14,7 @@ from ps.types import PeerId, server_peer
 
 HEARTBEAT_CHECK_S = 0.25  # interval between heartbeat checks
 LEASE_S_MAX = 10.0
+LEASE_DECAY_S = 300.0  # a raised timeout is halved after this long without a false eviction
 SUSPEND_THRESHOLD_S = 1.0  # a check that runs this late indicates that this host, and perhaps all hosts, were suspended
 
 
@@ -35,6 +36,7 @@ class ServerTable:
     addresses: dict[int, str] = field(default_factory=dict)  # shard -> last known data-plane address
     evicted: list[ControlConnection] = field(default_factory=list)  # servers evicted as unresponsive, alive or not
     _checked_at: float = float("inf")
+    _decays_at: float | None = None
 
     def primary(self, shard: int) -> ControlConnection | None:
         """Return the connection of a shard's primary, or None."""
@@ -104,6 +106,7 @@ class ServerTable:
         A server is evicted only while the other replica of its shard is heard, and so never by an isolated controller.
         """
         was_suspended, self._checked_at = now - self._checked_at > HEARTBEAT_CHECK_S + SUSPEND_THRESHOLD_S, now
+        self._decay_lease(now)
         servers = [connection for connection in map(self.primary, range(self.config.servers)) if connection is not None]
         servers += self.followers.values()
         if was_suspended:
@@ -119,6 +122,12 @@ class ServerTable:
         self.evicted += to_evict
         return to_evict
 
+    def _decay_lease(self, now: float) -> None:
+        if self._decays_at is None:
+            self._decays_at = now + LEASE_DECAY_S
+        elif now >= self._decays_at:
+            self.lease_s, self._decays_at = max(self.lease_s / 2, self.config.server_lease_s), None
+
     def other_replica(self, connection: ControlConnection) -> ControlConnection | None:
         """Return the other server of this one's shard if that has a complete copy."""
         if connection.is_follower:
@@ -133,7 +142,8 @@ class ServerTable:
     def on_late_frame(self, connection: ControlConnection) -> None:
         """Double the heartbeat timeout if a server that was evicted as unresponsive sends a frame after all."""
         if connection in self.evicted and not connection.was_slow:
-            connection.was_slow, self.lease_s = True, min(2 * self.lease_s, LEASE_S_MAX)
+            connection.was_slow, self._decays_at = True, None
+            self.lease_s = max(min(2 * self.lease_s, LEASE_S_MAX), self.lease_s)
 
     # Status
 

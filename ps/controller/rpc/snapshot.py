@@ -32,7 +32,7 @@ TRANSIENT: dict[type, tuple[str, ...]] = {
     Failover: ("events", "_unreachable", "_monitoring"),
     Reconnect: ("_probes",),
     Recovery: ("log", "snapshots", "clock_offset", "replaying", "error", "_event_time", "_depth", "_is_compacting"),
-    ServerTable: ("evicted", "_checked_at"),
+    ServerTable: ("evicted", "_checked_at", "_decays_at"),
 }
 
 

@@ -8,7 +8,7 @@ from ps.config import RunConfig
 from ps.control.handshake import Hello
 from ps.controller.core.replica_roles import ReplicaRoles
 from ps.controller.rpc.connection import ControlConnection
-from ps.controller.rpc.server_table import LEASE_S_MAX, ServerTable
+from ps.controller.rpc.server_table import LEASE_DECAY_S, LEASE_S_MAX, ServerTable
 from ps.types import PeerId, server_peer
 
 
@@ -79,6 +79,19 @@ def test_false_eviction_doubles_heartbeat_timeout() -> None:
         connection.was_slow = False
         shards.servers.on_late_frame(connection)
     assert shards.servers.lease_s == LEASE_S_MAX
+    leases = []
+    for period in range(10):
+        shards.servers.check_heartbeats(100.0 + period * LEASE_DECAY_S)
+        leases.append(shards.servers.lease_s)
+    assert sorted(set(leases)) == [1.5, 2.5, 5.0, 10.0]
+
+
+def test_false_eviction_never_shortens_a_long_heartbeat_timeout() -> None:
+    shards = ReplicatedShards()
+    [slow, *_] = shards.evicted(*shards.routes.values())
+    shards.servers.lease_s = 30.0
+    shards.servers.on_late_frame(slow)
+    assert shards.servers.lease_s == 30.0
 
 
 def test_follower_prefers_shard_with_primary_on_another_machine() -> None:
