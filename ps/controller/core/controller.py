@@ -401,10 +401,16 @@ class Controller:
             cause = done.error.strip().rpartition("\n")[2]
             self.failed_alone.append(f"worker {rank} failed while joining or leaving: {cause}")
             self._mark_lost(rank, "it failed while joining or leaving")
-        elif len(self.live) == 1 and self.members.states["done"]:  # all other workers have finished
+        elif len(self.live) == 1 and self.members.states["done"] and not self._must_be_continued(member):
             self._on_worker_done(rank, member, "")
         else:
             self._mark_lost(rank, self.pipelines.shutdown_reasons.get(rank, "it was asked to leave"), has_left=True)
+
+    def _must_be_continued(self, member: WorkerRecord) -> bool:
+        """Return whether the last worker leaves work that a replacement or a resumed job will do."""
+        is_behind = member.clock < max(other.clock for other in self.members.values() if other.state == "done")
+        is_stopping = self.shutdown.is_ending or self.shutdown.request is not None
+        return is_behind and not is_stopping and (self.members.reserves_ranks or self.checkpoints is not None)
 
     def _enroll(self, sender: PeerId, enroll: Enroll) -> None:
         if enroll.reader:  # readers may also join after the job has stopped

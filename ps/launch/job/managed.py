@@ -20,6 +20,7 @@ from ps.launch.job.run_report import announce_run, report_run
 from ps.launch.job.scaling import RankTracker, missing_servers
 from ps.launch.job.silent_shards import SilentShards
 from ps.launch.job.terminal import RunView
+from ps.launch.job.worker_exits import leaves_on_sigterm
 from ps.launch.options import RunOptions, server_environment, worker_environment
 from ps.launch.process.supervisor import ProcessExit
 from ps.launch.stop_rules import progress_from_status
@@ -133,7 +134,7 @@ class ManagedJob(Job):
             return False
         size = max(self.config.workers, self.config.workers_max)
         env = {**worker_environment(self.env, rank, size), **placement.env}
-        if self.config.checkpoint_dir is not None or self.config.workers_max:  # leave gracefully on SIGTERM
+        if leaves_on_sigterm(self.config):
             env["PS_LEAVES"] = str(128 + signal.SIGTERM)
         self.supervisor.start(f"worker {rank}", [*placement.command, *self.options.command], env)
         self.workers.on_start(rank)

@@ -19,6 +19,11 @@ REJOIN_S = 30.0  # time that a restarted worker gets to rejoin
 SETTLE_S = 2.0  # maximum delay between a worker's exit and the arrival of its last message
 
 
+def leaves_on_sigterm(config: RunConfig) -> bool:
+    """Return whether this job's workers answer SIGTERM by leaving gracefully."""
+    return config.checkpoint_dir is not None or bool(config.workers_max)
+
+
 class LossReceiver(Protocol):
     """The subset of `ControlServer` that receives reports of lost workers."""
 
@@ -134,8 +139,7 @@ class WorkerTracker:
         if kind is ExitKind.SCRIPT_ERROR:
             self.failure = Failure(f"worker {rank}: {reason}", exit)
         elif kind is ExitKind.LOST:
-            may_leave = self.config.checkpoint_dir is not None or self.config.workers_max
-            is_preempted = may_leave and exit.shell_code == 128 + signal.SIGTERM
+            is_preempted = leaves_on_sigterm(self.config) and exit.shell_code == 128 + signal.SIGTERM
             self.on_loss(rank, "stopped by SIGTERM" if is_preempted else reason, exit)
 
     def _on_failed(self, reason: str, now: float) -> None:

@@ -291,3 +291,19 @@ def test_shutdown_polls_after_the_finalizer_thread_has_ended(tmp_path, monkeypat
     on_finalized(*results[0])  # between two events, as a thread would
     assert sim.controller.core.next_timer() <= sim.now + FINALIZE_POLL_S
     sim.close()
+
+
+def test_job_is_not_finished_when_its_last_and_slowest_worker_leaves(tmp_path):
+    def train(client):
+        client.register({name: np.zeros(1024, np.float32) for name in NAMES})
+        for (indices,) in ps.data.shard((np.arange(EXAMPLES),), client, batch=2, epochs=1):
+            client.pull()
+            client.spend(1.0 if client.rank == 1 else 0.01)
+            client.push(dict.fromkeys(NAMES, np.bincount(indices, minlength=1024).astype(np.float32)))
+            client.tick()
+            client._worker.is_leaving = is_preempted and (client.rank, client.clock) == (1, 5)
+
+    is_preempted = True
+    assert launch(train, tmp_path, consistency="async").controller.core.stopped.failed
+    is_preempted = False
+    assert set(np.abs(finish(train, tmp_path, consistency="async")["a"][:EXAMPLES])) == {1}
