@@ -45,6 +45,13 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def freeze_heap() -> None:
+    """Freeze what earlier modules have imported or cached, which heap searches and collections would scan again."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(scope="session")
 def data_dir() -> Path:
     """Return the dataset directory: $PS_DATA, else ../shared/data, else ./data, relative to the checkout."""
