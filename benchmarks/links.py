@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from benchmarks.emulated_hosts import PSCTL, EmulatedHosts, address, emulate_hosts, unavailable_reason
 
@@ -40,6 +41,18 @@ with ps.connect() as client, open(f"steps-{socket.gethostname()}", "w", bufferin
         time.sleep(0.1)
     assert (w == 1 + client.clock).all()
 """
+# Usage: echo.py HOST BYTES ROUNDS ROLE. The same transfers over one plain TCP connection.
+ECHO = """
+import socket, sys, time
+address, data, is_server = (sys.argv[1], 7071), bytearray(int(sys.argv[2])), sys.argv[4] == "server"
+time.sleep(0 if is_server else 3)
+peer = socket.create_server(address).accept()[0] if is_server else socket.create_connection(address)
+for turn in range(2 * int(sys.argv[3])):
+    if turn % 2 == is_server:
+        peer.sendall(data)
+    else:
+        assert peer.recv_into(data, len(data), socket.MSG_WAITALL) == len(data)
+"""
 
 
 @contextmanager
@@ -61,27 +74,53 @@ def start_job(hosts: EmulatedHosts, workers: int, elements: int, steps: int, *fl
     return hosts.start("h1", *PSCTL, "controller", "--key=key", *flags)
 
 
-def measure_traffic(rate_mbit: float) -> dict[str, float]:
-    """Count the bytes that all hosts send during a whole job, with and without the headers of TCP and below."""
-    elements = int(min(rate_mbit * 125_000 * TRANSFER_S, MODEL_BYTES_MAX)) // 4
+def start_echo(hosts: EmulatedHosts, nbytes: int, rounds: int) -> subprocess.Popen[bytes]:
+    """Start sending bytes back and forth between two hosts, and return the process on that of the worker."""
+    (hosts.folder / "echo.py").write_text(ECHO)
+    command = (sys.executable, "echo.py", address(HOSTS["server"]), str(nbytes), str(rounds))
+    hosts.start(HOSTS["server"], *command, "server")
+    return hosts.start(HOSTS["worker"], *command, "client")
+
+
+class Traffic(NamedTuple):
+    """What all hosts have sent."""
+
+    frame_bytes: int
+    frames: int
+    retransmitted: int
+    control_bytes: int
+
+
+def count_traffic(rate_mbit: float, start: Callable[[EmulatedHosts], subprocess.Popen[bytes]]) -> Traffic:
+    """Run a program to its end with the worker's link limited."""
     with network(workers=1) as hosts:
         hosts.netlab("limit", HOSTS["worker"], str(rate_mbit))
         for host in HOSTS.values():  # with segmentation offload, the counters would miss most headers
             hosts.output(host, "ip", "link", "set", "eth0", "gso_max_segs", "1")
-        if start_job(hosts, 1, elements, STEPS).wait(WAIT_S):
-            sys.exit((hosts.folder / "h1.log").read_text())
+        if start(hosts).wait(WAIT_S):
+            sys.exit("".join(log.read_text() for log in sorted(hosts.folder.glob("h*.log"))))
         links = {role: json.loads(hosts.output(host, *LINK_COUNTERS))[0]["stats64"] for role, host in HOSTS.items()}
         snmp = [hosts.output(host, "grep", "Tcp:", "/proc/net/snmp").splitlines() for host in HOSTS.values()]
     frame_bytes, frames = (sum(link["tx"][name] for link in links.values()) for name in ("bytes", "packets"))
     retransmitted = sum(int(values.split()[names.split().index("RetransSegs")]) for names, values in snmp)
-    payload_bytes = 4 * elements * 2 * (1 + STEPS)  # the registration and each step send the model both ways
+    return Traffic(frame_bytes, frames, retransmitted, sum(links["controller"][way]["bytes"] for way in ("tx", "rx")))
+
+
+def measure_traffic(rate_mbit: float) -> dict[str, float]:
+    """Count the bytes that all hosts send during a whole job, and those of plain TCP for the same payload."""
+    elements = int(min(rate_mbit * 125_000 * TRANSFER_S, MODEL_BYTES_MAX)) // 4
+    rounds = 1 + STEPS  # the registration and each step send the model both ways
+    job = count_traffic(rate_mbit, lambda hosts: start_job(hosts, 1, elements, STEPS))
+    plain = count_traffic(rate_mbit, lambda hosts: start_echo(hosts, 4 * elements, rounds))
+    payload_bytes = 4 * elements * 2 * rounds
     return {
         "mbit": rate_mbit,
         "payload_mb": payload_bytes / 1e6,
-        "tcp_ratio": round((frame_bytes - HEADER_BYTES * frames) / payload_bytes, 3),
-        "ethernet_ratio": round(frame_bytes / payload_bytes, 3),
-        "control_ratio": round(sum(links["controller"][way]["bytes"] for way in ("tx", "rx")) / payload_bytes, 3),
-        "retransmitted_percent": round(100 * retransmitted / frames, 1),
+        "tcp_ratio": round((job.frame_bytes - HEADER_BYTES * job.frames) / payload_bytes, 3),
+        "ethernet_ratio": round(job.frame_bytes / payload_bytes, 3),
+        "plain_tcp_ethernet_ratio": round(plain.frame_bytes / payload_bytes, 3),
+        "control_ratio": round(job.control_bytes / payload_bytes, 3),
+        "retransmitted_percent": round(100 * job.retransmitted / job.frames, 1),
     }
 
 
