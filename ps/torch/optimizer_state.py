@@ -143,6 +143,9 @@ class OptimizerState:
             self._unexplained_changes += 1
             if self._unexplained_changes.bit_count() == 1:  # the script may be setting the rate itself at every step
                 self._search()
+        is_unrepeatable = any(not tracked.can_replay for tracked in self._schedulers)
+        if is_unrepeatable and self._last_seen is not None and self._last_seen[1] != rate:
+            self._client._sharing.publish_soon()
         self._last_seen = steps, rate
         for tracked in self._schedulers:
             if tracked.observe(self._client.clock):

@@ -163,15 +163,27 @@ def judge(cell: Cell) -> Verdict:
     is_excused = bool(miscounts) and _is_reported_limit(cell, run, counts)
     problems = [] if is_excused else miscounts or list(oracle.check_summary(run.summary, counts, EPOCHS))
     problems += _compare(cell, run, reference, is_excused)
+    late_rates = list(oracle.check_schedule(run, reference))
+    problems += [] if _has_reported_lost_metrics(run) else late_rates
     if problems:
         return Verdict("wrong", "\n".join(problems))
-    return Verdict("reported", miscounts[0]) if is_excused else Verdict("ok")
+    return Verdict("reported", (miscounts + late_rates)[0]) if is_excused or late_rates else Verdict("ok")
+
+
+def _has_reported_lost_metrics(run: Run) -> bool:
+    """Return whether a plateau scheduler's last metrics died with the only worker that had them, and the run says so.
+
+    Its next decay is then late, but no earlier one may be undone.
+    """
+    if not any("Restored ReduceLROnPlateau as of" in warning for warning in run.warnings):
+        return False
+    rates = [rate for _, rate in sorted((b.clock, b.settings["lr0"]) for b in run.trained.values() if b.rank == 0)]
+    return rates == sorted(rates, reverse=True)
 
 
 def _compare(cell: Cell, run: Run, reference: Run, has_partial_batches: bool) -> Iterator[str]:
     script, model = SCRIPTS[cell.script], MODELS[cell.model]
     yield from oracle.check_whole_model(run.saved, run.chiefs)
-    yield from oracle.check_schedule(run, reference)
     if script.plain_sgd and model.averages_each_clock and not has_partial_batches:
         yield from oracle.check_applied_rates(run)
     if not cell.disturbances:

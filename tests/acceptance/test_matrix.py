@@ -6,7 +6,10 @@ import pytest
 
 from tests.acceptance.matrix import Cell, all_cells, judge, sample_cells
 
-REGRESSIONS = [Cell("gan", "ssp", ("add", "resume"))]  # the cut follows the first of a joiner's two clocks per batch
+REGRESSIONS = [
+    Cell("gan", "ssp", ("add", "resume")),  # the cut follows the first of a joiner's two clocks per batch
+    Cell("plateau_registered", "async", ("outage", "restart")),  # the only peer has not seen the latest decay
+]
 SAMPLE = {*sample_cells(seed=0), *REGRESSIONS}
 CELLS = [
     pytest.param(cell, marks=() if cell in SAMPLE else pytest.mark.acceptance)
