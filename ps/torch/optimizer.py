@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
-from weakref import finalize, ref
+from weakref import WeakKeyDictionary, finalize, ref
 
 import torch
 
@@ -45,6 +46,8 @@ from ps.types import Array
 
 log = logging.getLogger("ps")
 
+_GROUP_OPTIMIZERS: WeakKeyDictionary[torch.distributed.ProcessGroup, list[DistributedOptimizer]] = WeakKeyDictionary()
+
 
 class DistributedOptimizer(torch.optim.Optimizer):
     """A wrapper around a PyTorch optimizer that trains `model` together with the other workers of a run.
@@ -73,8 +76,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             by `examples`, before unscaling and clipping. Every rank must call `step` the same number of times.
         clip_norm: The maximum norm of this worker's full gradient (Pascanu et al., ICML 2013), for scripts that do not
             clip it themselves.
-        scaler: A `torch.amp.GradScaler`, for scripts that call `step` instead of `scaler.step(optimizer)`. A step whose
-            gradients overflowed contributes nothing. Call `scaler.update()` as usual.
+        scaler: A `torch.amp.GradScaler`, for scripts that call `step` instead of `scaler.step(optimizer)`. Either way,
+            a step whose gradients overflowed ends the clock and contributes nothing. Call `scaler.update()` as usual.
         accumulate: With `overlap`, the number of `backward` calls per step; the last one pushes. Without `overlap`,
             `step` always uses whatever has accumulated.
         overlap: Hide communication behind computation. Gradients are pushed during `backward`, and `step` returns
@@ -105,6 +108,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self.param_groups, self.state = optimizer.param_groups, optimizer.state  # shared, so schedulers work on either
         self.inner, self.client, self.model = optimizer, client, model
         self._has_stepped = False
+        self._calling_scaler: torch.amp.GradScaler | None = None  # set while `scaler.step(self)` runs
         self._saved_state: OptimizerState | None = None
         self.examples = 1.0
         if accumulate < 1:
@@ -160,8 +164,25 @@ class DistributedOptimizer(torch.optim.Optimizer):
             client._worker.rejoiner.obstacle, client._worker.rejoiner.may_restart = "its process group", False
         if client is not None:
             self._register_checkpoint_state(client, scaler)
+        if process_group is None:
+            assert client is not None
+            self._siblings: Iterable[DistributedOptimizer] = name_registry(client).optimizers
+        else:  # all ranks must refresh the same optimizers, so they do not depend on garbage collection
+            self._siblings = siblings = _GROUP_OPTIMIZERS.setdefault(process_group, [])
+            siblings[:] = [*(other for other in siblings if not other._trained.keys() <= self._trained.keys()), self]
+        if client is not None and optimizer.state and not self._steps_locally and has_moments(optimizer):
+            self._warn_of_own_moments(client)
         if client is not None and overlap:
             self._overlap = Overlap(client, ref(self), self._trained, accumulate)
+
+    def _warn_of_own_moments(self, client: Client) -> None:
+        has_stepped = any(float(state.get("step", 1)) for state in self.inner.state.values() if state)
+        if has_stepped and not client._worker.start_clock:  # a resumed job's servers have their own
+            log.warning(
+                "worker %d: The optimizer already has moments, but the servers start without them. To continue from "
+                "the script's own checkpoint, use psctl torchrun or ps.torch.DistributedDataParallel.",
+                client.rank,
+            )  # fmt: skip
 
     @property
     def worker(self) -> WorkerInfo:
@@ -189,7 +210,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             DeadlineError: A server did not respond in time.
             StoppedError: The job was stopped.
         """
-        loss = None
+        loss, scaler, self._calling_scaler = None, self._calling_scaler, None
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
@@ -208,13 +229,15 @@ class DistributedOptimizer(torch.optim.Optimizer):
         written = self._write_detector.scan() if self._detects_writes else 0
         weight = self._worker.reduce(parameters, float(self.examples), written if self._can_write else 0)
         self.inner._opt_called = True  # type: ignore[attr-defined]  # avoids the scheduler's missing-step warning
-        is_finite = self._gradients.prepare(self)
+        is_finite = self._gradients.prepare(self, scaler)
         if not is_finite and self.client is not None:
             self.client.skip_step("the scaled gradients overflowed", warn=False)
         if self._steps_locally and is_finite:
             self._step_locally(weight)
-        self._end_clock(self._tick if self._steps_locally else lambda client: self._send(client, weight, is_finite))
-        if self._refreshes_others:
+        has_pulled = self._end_clock(
+            self._tick if self._steps_locally else lambda client: self._send(client, weight, is_finite)
+        )
+        if self._refreshes_others or (self._steps_locally and has_pulled):  # a round ends for all optimizers at once
             self._refresh_others()
         return loss
 
@@ -250,11 +273,12 @@ class DistributedOptimizer(torch.optim.Optimizer):
                     "Call detach() on that model's output, or remove overlap=True from its optimizer."
                 )
 
-    def _end_clock(self, send: Callable[[Client], bool]) -> None:
-        """End the clock by calling `send`, and load any values that it pulled into the parameters."""
-        if self._worker.call_client(send):
+    def _end_clock(self, send: Callable[[Client], bool]) -> bool:
+        """End the clock by calling `send`. If that has pulled values, load them into the parameters and return True."""
+        if has_pulled := self._worker.call_client(send):
             self._worker.load(self._trained.values())
         self.came(self._trained.values())
+        return has_pulled
 
     def came(self, mirrors: Iterable[ParameterMirror]) -> None:
         """Record that these parameters hold freshly pulled values, as the baseline for write detection. Internal."""
@@ -334,9 +358,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._refresh_others()
 
     def _refresh_others(self) -> None:
-        assert self.client is not None
-        for other in name_registry(self.client).optimizers:
-            if other is not self:
+        for other in self._siblings:
+            if other is not self and not other._trained.keys() <= self._trained.keys():
                 other._end_clock(other._pull)
 
     def begin_clock(self, client: Client) -> None:
@@ -368,10 +391,31 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
-        """Always False. `GradScaler.step` reads this, so it is the place to reject tables, which it cannot unscale."""
+        """Tell `GradScaler.step` to call `step` even after an overflow, so that this worker's clock still ends.
+
+        Other callers get False, because Lightning would refuse to clip. Tables, which cannot be unscaled, are rejected.
+        """
         if self._tables:
             check_conflicts({TABLES: True, TORCH_SCALER: True}, prefix=f"table {next(iter(self._tables))!r}")
-        return False
+        caller = sys._getframe(1).f_locals.get("self")
+        if self._overlap is None and isinstance(caller, torch.amp.GradScaler):
+            self._calling_scaler = caller
+        return self._calling_scaler is not None
+
+    def __getattr__(self, name: str) -> Any:
+        """Forward `train` and `eval`, which frameworks call if an optimizer has them, as schedule-free ones do."""
+        if name in ("train", "eval"):
+            return getattr(self.inner, name)
+        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+
+    def pull(self) -> None:
+        """Load the newest values that the consistency model provides into the parameters, without ending the clock.
+
+        `step` does this itself. Call it under `ssp` or `async` after a long pause, such as an evaluation. Direct writes
+        since the last step are lost. In a process group, every rank must call it.
+        """
+        self.synchronize()
+        self._end_clock(self._pull)
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:

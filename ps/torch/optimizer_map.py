@@ -62,7 +62,8 @@ def server_specs(optimizer: torch.optim.Optimizer) -> list[str]:
     if make_spec is None:
         raise ConfigError(
             f"optimizer: expected one of torch.optim.{', '.join(kind.__name__ for kind in SERVER_EQUIVALENTS)}, got "
-            f"{type(optimizer).__name__}. Servers cannot run it; --consistency local supports any PyTorch optimizer."
+            f"{type(optimizer).__name__}. Servers cannot run it. Any optimizer works with psctl torchrun or "
+            "ps.torch.DistributedDataParallel, and under --consistency local."
         )
     return [_with_weight_decay(type(optimizer).__name__, make_spec(group), group) for group in optimizer.param_groups]
 

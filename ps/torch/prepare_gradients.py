@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
+from torch.amp.grad_scaler import OptState
 
 from ps.compression.factors import Factors
 from ps.torch.nonfinite import is_finite
@@ -22,11 +23,18 @@ class GradientCollector:
     ) -> None:
         self._trained, self._clip_norm, self._scaler = trained, clip_norm, scaler
 
-    def prepare(self, optimizer: torch.optim.Optimizer) -> bool:
-        """Unscale and clip the gradients. Return False if they overflowed and the step must be skipped."""
-        if self._scaler is not None and self._scaler.is_enabled():
-            self._scaler.unscale_(optimizer)
-            if sum(float(found_inf) for found_inf in self._scaler._found_inf_per_device(optimizer).values()):
+    def prepare(self, optimizer: torch.optim.Optimizer, caller: torch.amp.GradScaler | None = None) -> bool:
+        """Unscale and clip the gradients. Return False if they overflowed and the step must be skipped.
+
+        Args:
+            caller: The scaler whose `step` has called the optimizer's, if any.
+        """
+        if (scaler := caller or self._scaler) is not None and scaler.is_enabled():
+            if caller is not None and scaler._per_optimizer_states[id(optimizer)]["stage"] is OptState.UNSCALED:
+                scaler._check_inf_per_device(optimizer)  # a process group has since averaged the gradients
+            else:
+                scaler.unscale_(optimizer)
+            if sum(float(found_inf) for found_inf in scaler._found_inf_per_device(optimizer).values()):
                 return False
         if self._clip_norm is not None:
             torch.nn.utils.clip_grad_norm_([mirror.parameter for mirror in self._trained.values()], self._clip_norm)
