@@ -60,6 +60,11 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
                 f"{self.args.world_size} processes with {self.args.n_gpu} devices each. Start one worker per device, "
                 "each with its own CUDA_VISIBLE_DEVICES."
             )
+        if (owner := self._find_override("_get_train_sampler")) and max(client.size, client.config.workers_max) > 1:
+            raise ConfigError(
+                f"{owner} has a sampler of its own, which ps.huggingface.Trainer cannot shard. Use the class "
+                "unchanged, and start the script with psctl torchrun."
+            )
         self.client = client
         self.distributed: DistributedOptimizer | None = None  # set when training starts
         self._progress: TrainerProgress  # set by `train`, like the following
@@ -71,6 +76,12 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self.callback_handler.callbacks.insert(0, _StepEnd(self._end_step))  # the others read what it corrects
         self.add_callback(Follow(client))
         self.add_callback(_RefreshModel(client))
+
+    def _find_override(self, method: str) -> str | None:
+        """Return the name of a class between this one and the standard Trainer that overrides a method."""
+        order = type(self).__mro__
+        between = order[order.index(Trainer) + 1 : order.index(transformers.Trainer)]
+        return next((kind.__name__ for kind in between if method in vars(kind)), None)
 
     def train(
         self,
@@ -115,7 +126,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def create_optimizer(self, model: torch.nn.Module | None = None) -> torch.optim.Optimizer:
         """Create the Trainer's usual optimizer and wrap it in a `DistributedOptimizer`."""
         inner = super().create_optimizer(model)
-        if self.distributed is None:
+        if not isinstance(getattr(inner, "optimizer", inner), DistributedOptimizer):  # Accelerate wraps it in turn
             self.optimizer = self.distributed = DistributedOptimizer(inner, self.model, self.client)
         optimizer: torch.optim.Optimizer = self.optimizer
         return optimizer
@@ -133,6 +144,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             super()._save_checkpoint(*args, **kwargs)
 
     def _get_train_sampler(self, train_dataset: Any = None) -> Any:
+        if self._find_override("_get_train_sampler"):  # this is the only worker
+            return super()._get_train_sampler(train_dataset)
         dataset = self.train_dataset if train_dataset is None else train_dataset
         if dataset is None or not has_length(dataset):
             return None
@@ -181,6 +194,11 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         before, position.layout = position.layout, [self.client.size, self._train_batch_size * accumulation]
         if self._sampler is not None:
             return ShardedStepBatches(loader, accumulation, self._sampler, self._progress.unrecorded_steps)
+        if self.client.size > 1 and not self.client.rank and (owner := self._find_override("get_train_dataloader")):
+            log.warning(
+                "%s builds its own loader, which ps does not shard. Unless the script does, all workers train on the "
+                "same batches. Use the class unchanged, and start the script with psctl torchrun.", owner
+            )  # fmt: skip
         if before and before != position.layout:
             log.warning(
                 "worker %d: The position in %s was reached with %d workers and %d examples per worker and step, but "
