@@ -22,6 +22,7 @@ from ps.messages import data_progress as data
 from ps.messages import final_checkpoint as final
 from ps.messages import outage
 from ps.messages import state_transfer as state
+from ps.messages.collectives import Collective, CollectiveDone
 from ps.messages.data_plane import PullStatus, PullStatusRequest, Reconnected, TransferProgress
 from ps.messages.version_pulls import PullVersions
 from ps.types import Clock, WorkerId
@@ -137,6 +138,10 @@ SAMPLES: tuple[Any, ...] = (
     state.StateUploadAck(1_024),
     state.StateRequest(0, RANK, CLOCK, 0),
     state.StateDownload(7, 1_024, 0, bytes(1_024)),
+    state.ModelRequest(),
+    state.ModelWanted(),
+    Collective(RANK, INCARNATION, 7, True, bytes(64)),
+    CollectiveDone(7, (0, 1), (bytes(64), bytes(64))),
     PullVersions(7, IDS, NUMBERS),
     PullStatusRequest(RANK, INCARNATION, 7, 0, False),
     PullStatus(7, 0, SLICES),

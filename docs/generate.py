@@ -43,6 +43,7 @@ CLIENT = {
     "batch": "minimize minimise",
     "ahead": "pull_later push_pull_later fetches_next",
     "run": "rank is_chief size clock has_ticked seed lr config set_lr barrier stop close",
+    "collectives": "all_reduce all_gather broadcast",
     "mail": "send receive part data_rank data_ranks",
     "steps": "step_to skip_step step_by take_steps can_write write",
     "epochs": "epoch_done epoch_ended epoch_skipped leases data_clock",

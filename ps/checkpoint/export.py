@@ -6,16 +6,17 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from itertools import chain
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from ps.checkpoint.filesystem_store import DirectoryBackend
 from ps.checkpoint.manifest import Manifest, keys_name, values_name
-from ps.checkpoint.merge_worker_tensors import complete_model, read_model_states
+from ps.checkpoint.merge_worker_tensors import complete_model, read_model_states, worker_held_names
 from ps.checkpoint.process_files import CheckpointFileReader
 from ps.checkpoint.safetensors_format import LazyTensor, TensorSpec, encode_safetensors, lazy_tensors
 from ps.checkpoint.store import CheckpointStore
+from ps.checkpoint.worker_state_keys import MODEL_REPLICA
 from ps.errors import ConfigError
 from ps.keyspace import Parameter, Piece, numpy_dtype
 from ps.tables.id_hashing import export_names, keys_to_ids
@@ -54,9 +55,22 @@ def export(store: CheckpointStore, manifest: Manifest, path: Path, since: Manife
             tensors[parameter.name] = LazyTensor(
                 TensorSpec(parameter.dtype, parameter.shape), partial(slices.array, index, parameter)
             )
-    tensors = complete_model(tensors, read_model_states(store, manifest), lambda array: lazy_tensors({"": array})[""])
+    states = read_model_states(store, manifest)
+    if worker_held_names(tensors):
+        _check_replica_clock(states, manifest)
+    tensors = complete_model(tensors, states, lambda array: lazy_tensors({"": array})[""])
     metadata = {"format": "pt", "writer": manifest.writer}
     DirectoryBackend(path.parent, create=False).put(path.name, encode_safetensors(tensors, metadata))
+
+
+def _check_replica_clock(states: list[dict[str, Any]], manifest: Manifest) -> None:
+    """Raise ConfigError if weights that only workers hold come from an earlier checkpoint."""
+    for state in states:
+        if (clock := state.get(MODEL_REPLICA, {}).get("clock", manifest.clock)) < manifest.clock:
+            raise ConfigError(
+                f"Checkpoint {manifest.number} is at clock {manifest.clock}, but its weights are from clock {clock}, "
+                "because the workers that held them were lost. Export the previous checkpoint."
+            )
 
 
 class BucketDelta(NamedTuple):

@@ -7,7 +7,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, ParamSpec, SupportsFloat, TypeVar
 
+from numpy.typing import ArrayLike
+
 from ps.client.client import Client
+from ps.client.collectives import Reduction
 from ps.client.exit_state import is_clean_exit
 from ps.client.validation import Gradients
 from ps.keyspace import Options
@@ -115,6 +118,18 @@ class AsyncClient:
     async def barrier(self, *, timeout: float | None = None) -> None:
         """Wait for all live workers. See `Client.barrier`."""
         await self._call(self.sync.barrier, timeout=timeout)
+
+    async def all_gather(self, value: ArrayLike, *, timeout: float | None = None) -> dict[int, Array]:
+        """Return every live worker's array by rank. See `Client.all_gather`."""
+        return await self._call(self.sync.all_gather, value, timeout=timeout)
+
+    async def all_reduce(self, value: ArrayLike, op: Reduction = "sum", *, timeout: float | None = None) -> Array:
+        """Combine the live workers' arrays. See `Client.all_reduce`."""
+        return await self._call(self.sync.all_reduce, value, op, timeout=timeout)
+
+    async def broadcast(self, value: ArrayLike | None, root: int = 0, *, timeout: float | None = None) -> Array:
+        """Return the array of worker `root`. See `Client.broadcast`."""
+        return await self._call(self.sync.broadcast, value, root, timeout=timeout)
 
     async def log(self, **values: SupportsFloat) -> None:
         """Report training metrics for the current clock. See `Client.log`."""

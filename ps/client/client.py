@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, SupportsFloat
 
 from ps.client.base import synchronized
+from ps.client.collectives import CollectivesMixin
 from ps.client.exit_state import ExitStateMixin, is_clean_exit
 from ps.client.lbfgs import LbfgsMixin
 from ps.client.model_refresh import RefreshMixin
@@ -32,7 +33,7 @@ ALL_BARRIERS = 1 << 32  # more barriers than any script reaches
     "step_by", "write", "minimize", "minimise", "log", "barrier", "set_lr", "epoch_ended", "send", "receive",
     "close",
 )  # fmt: skip
-class Client(LbfgsMixin, RefreshMixin, ExitStateMixin, P2PMixin):
+class Client(LbfgsMixin, RefreshMixin, ExitStateMixin, P2PMixin, CollectivesMixin):
     """A worker's connection to the parameter servers. Get one from `ps.connect()` or `LocalCluster.run`.
 
     Calls from several threads, such as an evaluation thread, run one at a time. Blocking calls accept a `timeout` in

@@ -11,7 +11,8 @@ from typing import Any, TypeAlias, overload
 import numpy as np
 
 from ps import wire
-from ps.checkpoint.merge_worker_tensors import complete_model
+from ps.checkpoint.merge_worker_tensors import complete_model, is_gradient_slot, worker_held_names
+from ps.checkpoint.worker_state_keys import MODEL_REPLICA
 from ps.client.reader_snapshot import (
     Snapshot,
     SnapshotBuilder,
@@ -32,7 +33,7 @@ from ps.kernels.embedding_rows import UInt64
 from ps.keyspace import Keyspace
 from ps.messages import Enroll, EnrollReply, PlaceSlices, PrimaryChanged, Probe, PullReply, Read, Stop
 from ps.messages.data_plane import Reconnected, TransferProgress
-from ps.messages.state_transfer import StateDownload, StateRequest
+from ps.messages.state_transfer import ModelRequest, StateDownload, StateRequest
 from ps.tables.frame import decode_page, pack_keys
 from ps.tables.id_hashing import keys_to_ids
 from ps.transport.base import Message, Unreachable
@@ -111,7 +112,11 @@ class Reader:
         """Names of the parameters registered so far."""
         with self._lock:
             self._poll()
-            return list(self._keyspace.index_of)
+            return [name for name in self._keyspace.index_of if not is_gradient_slot(name)] + self._worker_held
+
+    @property
+    def _worker_held(self) -> list[str]:
+        return worker_held_names(self._keyspace.index_of)
 
     @property
     def tables(self) -> list[str]:
@@ -141,6 +146,8 @@ class Reader:
         """
         with self._lock:
             self._begin_read(timeout)
+            if self._worker_held and rows is None:
+                return self._select(self._read_from_chief()[0], names)
             lookups = checked_rows(self._keyspace, "pull", rows)
             array_names = checked_names(self._keyspace, "pull", names, lookups)
             outputs, table_rows = self._arrays.allocate_outputs(array_names, None), PulledRows(self._keyspace, lookups)
@@ -165,6 +172,9 @@ class Reader:
         as `pull`.
         """
         with self._lock:
+            self._begin_read(timeout)
+            if self._worker_held:
+                return self._read_from_chief()[0]
             values = self.pull(timeout=timeout)
             snapshots = [self._download_snapshot(stage) for stage in range(self.config.parts)]
         states = [part.entries for snapshot in snapshots for part in snapshot]
@@ -172,12 +182,27 @@ class Reader:
             log.warning("The chief did not finish, so the model may lack its latest %s.", " and ".join(omitted))
         return complete_model(values, states, np.asarray)
 
-    def _download_snapshot(self, stage: int) -> list[SavedState]:
+    def _read_from_chief(self) -> tuple[dict[str, Array], int]:
+        """Return the current model and its clock, in a job whose servers only average gradients."""
+        states = [part.entries for part in self._download_snapshot(0, ModelRequest())]
+        if any(MODEL_REPLICA in state.get(OMITTED, ()) for state in states):
+            states = []  # published in mid-run, before the chief was lost
+        model = complete_model(dict.fromkeys(self._keyspace.index_of, np.empty(0)), states, np.asarray)
+        return model, states[0][MODEL_REPLICA]["clock"]
+
+    def _select(self, model: Mapping[str, Array], names: Iterable[str] | None) -> dict[str, Array]:
+        wanted = self._worker_held if names is None else list(names)
+        if unknown := [name for name in wanted if name not in model]:
+            raise ConfigError(f"pull: The model has no parameter {unknown[0]!r}. See reader.names.")
+        return {name: model[name] for name in wanted}
+
+    def _download_snapshot(self, stage: int, first: ModelRequest | None = None) -> list[SavedState]:
         download = self._download = SnapshotDownload(StateRequest(stage, NO_WORKER, 0, 0))
+        silent = "the controller has not answered" if first is None else "the chief has not sent its model"
         while download.request is not None:
-            self._post(CONTROLLER, download.request)
+            self._post(CONTROLLER, download.request if download.request.offset or first is None else first)
             download.request = None
-            self._wait(lambda: download.is_complete or download.request is not None, "the controller has not answered")
+            self._wait(lambda: download.is_complete or download.request is not None, silent)
         return parse_snapshot(download.data)
 
     def table(self, name: str, *, timeout: float | None = None) -> tuple[Int64, Float32]:
@@ -228,13 +253,18 @@ class Reader:
         with self._lock:
             if not self.kept.last.version or self._driver.now() - self.kept.refreshed_at > age_s:
                 self._begin_read(seconds)
-                builder = SnapshotBuilder(self.kept, self._keyspace, self._arrays, self._driver.now())
-                slice_ids = [
-                    i for i, item in enumerate(self._keyspace.slices[: len(builder.mark_S)]) if item.table is None
-                ]
-                self._read(slice_ids, builder.add_slice, builder.mark_S.copy())
-                builder.finish()
+                if self._worker_held:
+                    model, clock = self._read_from_chief()
+                    self.kept.replace(self._select(model, None), clock, self._driver.now())
+                else:
+                    self._update_snapshot()
             return None if self.kept.last.version == version else self.kept.copy_latest()
+
+    def _update_snapshot(self) -> None:
+        builder = SnapshotBuilder(self.kept, self._keyspace, self._arrays, self._driver.now())
+        slice_ids = [i for i, item in enumerate(self._keyspace.slices[: len(builder.mark_S)]) if item.table is None]
+        self._read(slice_ids, builder.add_slice, builder.mark_S.copy())
+        builder.finish()
 
     def close(self) -> None:
         """Disconnect the reader. The job is not affected."""

@@ -33,6 +33,12 @@ class SnapshotCache:
         self.mark_S: list[int] = []
         self.refreshed_at = 0.0
 
+    def replace(self, values: dict[str, Array], clock: int, now: float) -> None:
+        """Store values that a worker held at `clock`."""
+        for array in values.values():
+            array.flags.writeable = False
+        self.last, self.refreshed_at = Snapshot(values, clock + 1, clock), now
+
     def copy_latest(self) -> Snapshot:
         """Return the snapshot with a new dictionary, which the caller may modify."""
         return Snapshot(dict(self.last.values), self.last.version, self.last.clock)

@@ -47,6 +47,7 @@ class StateSharing:
         self.pushing_clock: int | None = None
         self.is_active = False  # setup has ended, and there is replicated state
         self.is_routine = False  # the capture in progress recurs during training, so it must be cheap
+        self.publishes_model = True  # at the end, for readers and `--save`
         self._large: set[str] = set()
         self._history: deque[tuple[int, PackedState]] = deque()
         self._history_bytes, self._history_at = 0, 0.0
@@ -102,10 +103,12 @@ class StateSharing:
                 self._publish(state)
         if self._transfer.wanted:
             self._serve(clock, point)
+        if self._transfer.is_model_wanted:
+            self._serve_model()
 
     def finish(self, timeout_s: float) -> None:
         """Publish the chief's whole model, and complete all uploads. Call it when training has ended."""
-        if self._is_publisher and (model := [name for name in self._states if name.startswith(MODEL_PREFIX)]):
+        if self._is_publisher and self.publishes_model and (model := self._model_entries):
             state = self._capture_small(self._worker.session.clock, StepPoint.BATCH)
             self._publish(state | self._capture(name for name in model if name not in state), is_final=True)
         self._transfer.drain(timeout_s)
@@ -115,8 +118,12 @@ class StateSharing:
         worker = self._worker
         return worker.rank // worker.config.parts == worker.chief // worker.config.parts
 
+    @property
+    def _model_entries(self) -> list[str]:
+        return [name for name in self._states if name.startswith(MODEL_PREFIX)]
+
     def _publish(self, state: PackedState, is_final: bool = False) -> None:
-        omitted = [name for name in self._states if name.startswith(MODEL_PREFIX) and name not in state]
+        omitted = [name for name in self._model_entries if name not in state]
         self._transfer.upload(pack_states([state | {OMITTED: pack_entry(OMITTED, omitted)}]), is_final=is_final)
 
     def _remember(self, clock: int, state: PackedState) -> None:
@@ -127,7 +134,14 @@ class StateSharing:
 
     # ---- serving ----------------------------------------------------------------------------------------------------
 
+    def _serve_model(self) -> None:
+        worker, self._transfer.is_model_wanted = self._worker, False
+        state = self._moment(worker.session.clock, StepPoint.BATCH) | self._capture(self._model_entries)
+        self._transfer.upload(pack_states([state]), worker.rank)
+
     def _serve_while_blocked(self) -> None:
+        if self._transfer.is_model_wanted:
+            self._serve_model()
         if not self._transfer.wanted:
             return
         if self.pushing_clock is None:

@@ -11,7 +11,7 @@ messages of `client.minimize`, `fields` defines the field types, and `codec_ids`
 
 from __future__ import annotations
 
-from ps.messages import data_progress, final_checkpoint, outage, state_transfer  # noqa: F401 (registers their wire codes)
+from ps.messages import collectives, data_progress, final_checkpoint, outage, state_transfer  # noqa: F401 (registers their wire codes)
 from ps.messages.checkpoint_hold import CutTaken, Holding, HoldReleased, WorkerHeld
 from ps.messages.codec_ids import FACTORS, RAW, UNCHANGED
 from ps.messages.data_plane import (

@@ -45,7 +45,7 @@ class StateUpload:
     """Worker -> controller: one chunk of a snapshot. Unless it is the last, the reply is `StateUploadAck`.
 
     Attributes:
-        joiner: The worker that the snapshot is for, or -1 if the chief publishes it.
+        joiner: The worker that the snapshot is for, -1 if the chief publishes it, or the sender after `ModelWanted`.
         is_final: The chief has finished training, so the controller must keep the snapshot across its own restart.
     """
 
@@ -95,3 +95,15 @@ class StateDownload:
     total: Number
     offset: Number
     chunk: Chunk
+
+
+@message(131)
+@frozen
+class ModelRequest:
+    """Reader -> controller: download the chief's current model entries. It continues like a `StateRequest`."""
+
+
+@message(132)
+@frozen
+class ModelWanted:
+    """Controller -> chief: upload the current model entries for readers."""

@@ -14,6 +14,7 @@ from ps.optim.adagrad import Adagrad
 from ps.optim.adam import Adam
 from ps.optim.adamw import AdamW
 from ps.optim.add import Add
+from ps.optim.average import Average
 from ps.optim.base import Optimizer, Step
 from ps.optim.dcasgd import DelayCompensated
 from ps.optim.delayed_nesterov import DelayedNesterov
@@ -35,6 +36,7 @@ OPTIMIZERS: dict[str, type[Optimizer]] = {
     "adam": Adam,
     "adamw": AdamW,
     "add": Add,
+    "average": Average,
     "delayed_nesterov": DelayedNesterov,
     "ftrl": Ftrl,
     "momentum": Momentum,

@@ -14,8 +14,11 @@ from ps.testing.optimizers import check_optimizer
 from ps.types import Float
 
 REQUIRED_OPTIONS = {"delayed_nesterov": ",period=3"}
-UNWRAPPED = {name: name if name == "add" else f"{name}:lr=0.1{REQUIRED_OPTIONS.get(name, '')}" for name in OPTIMIZERS}
-WRAPPED = [f"{wrapper}+{spec}" for wrapper in WRAPPERS for name, spec in UNWRAPPED.items() if name != "add"]
+UNWRAPPED = {
+    name: name if name in ("add", "average") else f"{name}:lr=0.1{REQUIRED_OPTIONS.get(name, '')}"
+    for name in OPTIMIZERS
+}
+WRAPPED = [f"{wrapper}+{spec}" for wrapper in WRAPPERS for name, spec in UNWRAPPED.items() if ":" in spec]
 EXTRA_SPECS = [
     "momentum:lr=0.1,decay=-0.3",
     "delayed_nesterov:lr=0.1,period=1",

@@ -120,7 +120,8 @@ def test_message_codes_are_stable() -> None:
         "108:WorkGradients 109:GradientsAck 110:PeerFactors 111:OpenDataset 112:DataAssignment 113:RevokeData "
         "114:DataRevoked 115:DataTrained 116:DataSkipped 117:LastCursors 118:StepPeriod 119:AssignmentPoll "
         "120:ChiefChanged 121:StateAvailable 122:StateWanted 123:StateUpload 124:StateUploadAck 125:StateRequest "
-        "126:StateDownload 127:EpochQuery 128:EpochReply"
+        "126:StateDownload 127:EpochQuery 128:EpochReply 129:Collective 130:CollectiveDone "
+        "131:ModelRequest 132:ModelWanted"
     )
 
 

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from ps.controller.core.context import ControllerContext
 from ps.messages.state_transfer import (
     STATE_CHUNK_BYTES,
+    ModelRequest,
+    ModelWanted,
     StateAvailable,
     StateDownload,
     StateRequest,
@@ -34,12 +36,37 @@ class StateRelay:
         self._uploads: dict[int, bytearray] = {}  # incomplete snapshots, by the uploader's rank
         self._waiting: dict[int, tuple[int, StateRequest]] = {}  # joiner -> (donor, request)
         self._downloads: dict[PeerId, bytes] = {}  # the snapshot that each peer is reading
+        self._model_readers: list[PeerId] = []  # those that wait for the current model
+        self._model_donor = -1  # the rank that has been asked for it
+        self._has_final = False  # the chief has published its last state
+        context.peer_handlers[ModelRequest] = self.on_model_request
         context.worker_handlers |= {StateAvailable: self.on_available, StateUpload: self.on_upload}
         context.peer_handlers[StateRequest] = self.on_request
 
     def on_available(self, message: StateAvailable) -> None:
         """Record that a worker can serve joiners."""
         self._donors.add(int(message.worker))
+        self._serve_model_readers()
+
+    def on_model_request(self, sender: PeerId, _: ModelRequest) -> None:
+        """Send a reader the model of a live worker, or the final one."""
+        self._model_readers.append(sender)
+        self._serve_model_readers()
+
+    def _serve_model_readers(self) -> None:
+        if not self._model_readers:
+            return
+        chief = next(iter(self._context.members.running()), -1)
+        if self._has_final or not self._context.members.live:
+            self._send_model(self._published.get(0, b""))
+        elif chief in self._donors and self._model_donor < 0:
+            self._model_donor = chief
+            self._context.post(worker_peer(chief), ModelWanted())
+
+    def _send_model(self, snapshot: bytes) -> None:
+        readers, self._model_readers, self._model_donor = self._model_readers, [], -1
+        for reader in readers:
+            self._send_chunk(reader, snapshot, 0)
 
     def on_request(self, sender: PeerId, request: StateRequest) -> None:
         """Send the next chunk of a download, or start one, if necessary by asking a live peer."""
@@ -62,6 +89,10 @@ class StateRelay:
             self._context.post(worker_peer(rank), StateUploadAck(len(received)))
         elif upload.joiner < 0:
             self._published[rank % self._stages] = bytes(received)
+            self._has_final = upload.is_final
+            self._serve_model_readers()
+        elif upload.joiner == rank:
+            self._send_model(bytes(received))
         elif self._waiting.pop(upload.joiner, None) is not None:
             self._send_chunk(worker_peer(upload.joiner), bytes(received), 0)
 
@@ -74,6 +105,8 @@ class StateRelay:
         for donor, request in list(self._waiting.values()):
             if donor == rank:
                 self._ask_donor(request)
+        self._model_donor = -1 if self._model_donor == rank else self._model_donor
+        self._serve_model_readers()
 
     def _ask_donor(self, request: StateRequest) -> None:
         joiner, members = int(request.joiner), self._context.members

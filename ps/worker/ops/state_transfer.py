@@ -11,6 +11,7 @@ from dataclasses import replace
 from ps.errors import DeadlineError
 from ps.messages.state_transfer import (
     STATE_CHUNK_BYTES,
+    ModelWanted,
     StateDownload,
     StateRequest,
     StateUpload,
@@ -52,9 +53,9 @@ class StateTransfer:
         self._uploads: deque[tuple[int, bool, bytes]] = deque()  # (joiner, is_final, snapshot); the first is under way
         self._has_progressed = False  # a chunk has been sent since `drain` last looked
         self._download: SnapshotDownload | None = None
-        worker.features.enable(
-            FeatureHooks({StateWanted: self._on_wanted, StateUploadAck: self._on_ack, StateDownload: self._on_chunk})
-        )
+        self.is_model_wanted = False  # by a reader
+        requests = {StateWanted: self._on_wanted, ModelWanted: self._on_model_wanted}
+        worker.features.enable(FeatureHooks({**requests, StateUploadAck: self._on_ack, StateDownload: self._on_chunk}))
 
     def cancel_uploads(self) -> None:
         """Drop the uploads and requests from before a rejoin."""
@@ -112,6 +113,9 @@ class StateTransfer:
 
     def _on_wanted(self, sender: PeerId, body: StateWanted, buffers: Sequence[Array]) -> None:
         self.wanted.append(body)
+
+    def _on_model_wanted(self, sender: PeerId, body: ModelWanted, buffers: Sequence[Array]) -> None:
+        self.is_model_wanted = True
 
     def _on_ack(self, sender: PeerId, body: StateUploadAck, buffers: Sequence[Array]) -> None:
         self._send_from(body.offset)
