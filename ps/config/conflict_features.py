@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ps.compression import Codec, compressor
+from ps.compression.dgc import Dgc
 from ps.compression.powersgd import PowerSgd
 from ps.compression.threshold import Threshold
 from ps.compression.topk import TopK
@@ -182,6 +183,16 @@ SHORTENED_STEPS = Feature(
     "stragglers",
 )
 REAL_COMPUTE_TIME = Feature("real compute time", lambda s: s.options["compute_s"] is None)
+SERVER_OPTIMIZER = _option("a server optimizer", "optimizer")
+LR_SCHEDULE = _option("a server learning-rate schedule", "schedule", "constant")
+OPTIMIZER_RULES = Feature(
+    "parameter rules that set lr_scale, weight_decay or frozen",
+    lambda s: any(
+        getattr(rule, name) is not None
+        for rule in s.options["parameters"]
+        for name in ("lr_scale", "weight_decay", "frozen")
+    ),
+)
 
 # ---- consistency models ---------------------------------------------------------------------------------------------
 
@@ -193,6 +204,10 @@ QUORUM = _consistency("quorum consistency", _rounds_by_version)
 ELASTIC_AVERAGING = _consistency("elastic averaging", lambda model: model.cadence.elastic is not None)
 IRREGULAR_COMMITS = _consistency("asynchronous or multi-step commits", lambda model: not _commits_every_clock(model))
 ACCUMULATED_PUSHES = _consistency("accumulated pushes", lambda model: model.cadence.accumulates)
+DOWNPOUR = _consistency(
+    "Downpour",
+    lambda model: model.cadence.carries == "gradient" and (model.cadence.accumulates or model.cadence.steps_locally),
+)
 WORKER_SIDE_UPDATES = _consistency(
     "local steps or accumulated pushes", lambda model: model.cadence.steps_locally or model.cadence.accumulates
 )
@@ -208,6 +223,7 @@ DENSE_OPTIMIZER = _optimizer("an optimizer without sparse updates", lambda optim
 
 PUSH_CODEC = Feature("push compression", lambda s: isinstance(compressor(s.push), Codec) and s.push, "push_compression")
 PULL_CODEC = Feature("pull compression", lambda s: isinstance(compressor(s.pull), Codec) and s.pull, "pull_compression")
+MOMENTUM_CODEC = Feature("a codec that applies momentum", lambda s: isinstance(compressor(s.push), Dgc) and s.push)
 PULL_CODEC_OR_AUTO = Feature("pull compression", _pull_codec_source)
 REJECTED_OPTIMIZER = Feature("an optimizer that the codec does not support", _rejected_optimizer)
 UNSUPPORTED_PAYLOAD = Feature("a consistency model whose pushes the codec cannot encode", _unsupported_payload)
@@ -230,3 +246,5 @@ TORCH_OVERLAP = Feature("DistributedOptimizer(overlap=True)", option="overlap")
 TORCH_CLIP_NORM = Feature("DistributedOptimizer(clip_norm=...)", option="clip_norm")
 TORCH_SCALER = Feature("a GradScaler", option="scaler")
 TORCH_PROCESS_GROUP = Feature("DistributedOptimizer(process_group=...)", option="process_group")
+DDP_DROP_IN = Feature("the DistributedDataParallel drop-in (psctl torchrun)")
+DDP_GRADIENT_AVERAGING = Feature("the DistributedDataParallel drop-in under bsp")

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import ps.config.conflict_features as f
 from ps.config.conflict_features import Feature, Settings
+from ps.consistency.bsp import BulkSynchronous
 from ps.errors import ConfigError
 
 
@@ -237,6 +238,19 @@ CONFLICTS = (
         "This consistency model does not send gradients at every step.",
         "Remove overlap=True.",
     ),
+    # The DistributedDataParallel drop-in
+    Conflict(f.DDP_DROP_IN, f.WORKER_RANGE, "A DDP script has a fixed world size.", "Use a fixed number of workers."),
+    Conflict(f.DDP_DROP_IN, f.PIPELINE, "Every worker holds the whole model.", "Remove --pipeline-stages."),
+    Conflict(f.DDP_DROP_IN, f.FACTOR_BROADCAST, "It sends no factored gradients.", "Remove --factors."),
+    Conflict(f.DDP_DROP_IN, f.QUORUM, "A late worker's optimizer has already taken its step.", "Use ssp or async."),
+    Conflict(f.DDP_DROP_IN, f.DOWNPOUR, "The script's optimizer takes the steps.", "Use async_local."),
+    Conflict(f.DDP_DROP_IN, f.MOMENTUM_CODEC, "The script's optimizer has its own momentum.", "Use onebit or int8."),
+    *(
+        Conflict(
+            f.DDP_GRADIENT_AVERAGING, feature, "The servers only average gradients.", "Set this in the script instead."
+        )
+        for feature in (f.SERVER_OPTIMIZER, f.LR_SCHEDULE, f.CLIP_NORM, f.CLIP_VALUE, f.OPTIMIZER_RULES)
+    ),
 )
 
 
@@ -283,3 +297,10 @@ def check_conflicts(
     """Raise ConfigError if any of the features is in conflict. See `find_conflict` for the arguments."""
     if message := find_conflict(features, settings, prefix=prefix, allow_divergent=allow_divergent):
         raise ConfigError(message)
+
+
+def check_drop_in(settings: Settings) -> None:
+    """Raise ConfigError if the DistributedDataParallel drop-in cannot run with these settings."""
+    check_conflicts(
+        {f.DDP_DROP_IN: True, f.DDP_GRADIENT_AVERAGING: isinstance(settings.model, BulkSynchronous)}, settings
+    )

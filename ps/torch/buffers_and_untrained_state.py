@@ -92,7 +92,7 @@ class ModelState:
         for name, _, _, value in self._items():
             if id(value) in names:
                 entry["aliases"] |= {} if names[id(value)] == name else {name: names[id(value)]}
-            elif (array := _to_host(value)) is not None:
+            elif (array := to_host(value)) is not None:
                 entry["arrays"][name] = array
             else:
                 try:
@@ -103,7 +103,7 @@ class ModelState:
 
     def _get_written(self, trained: bool) -> dict[str, Any]:
         mirrors = self._written(trained).items()
-        return {"arrays": {name: array for name, m in mirrors if (array := _to_host(m.parameter)) is not None}}
+        return {"arrays": {name: array for name, m in mirrors if (array := to_host(m.parameter)) is not None}}
 
     def _written(self, trained: bool) -> dict[str, ParameterMirror]:
         """Return the trained or the untrained parameters that differ from the values that the servers gave them."""
@@ -202,7 +202,7 @@ class ModelState:
             self._hook = None
 
 
-def _to_host(value: Any) -> Array | None:
+def to_host(value: Any) -> Array | None:
     """Return a copy of a dense tensor as an array, or None for anything else."""
     if not isinstance(value, torch.Tensor) or value.layout != torch.strided or value.is_meta or value.is_complex():
         return None
