@@ -62,8 +62,8 @@ acceptance: $(NATIVE) $(TOOLS) $(WEED)  ## compare interrupted jobs with undistu
 	$(if $(ARGS),,$(MAKE) test-backends)
 
 # One test at a time, because each process would start its own clusters.
-test-backends: $(NATIVE) $(BACKENDS) $(if $(shell command -v java),,$(JAVA))  ## run the Ray and Spark tests, as `make acceptance` does last
-	PATH="$$PATH:$$(pwd)/$(dir $(JAVA))" .venv/backends/bin/python -m pytest tests/integration/engines tests/spark \
+test-backends: $(NATIVE) $(BACKENDS) $(if $(shell command -v java),,$(JAVA))  ## run the Ray, Spark and framework tests, as `make acceptance` does last
+	PATH="$$PATH:$$(pwd)/$(dir $(JAVA))" .venv/backends/bin/python -m pytest tests/integration/engines tests/spark tests/frameworks \
 	  -m acceptance -o faulthandler_timeout=600 $(ARGS)
 
 data:  ## download the public datasets into DATA, $PS_DATA or ./data; ARGS="mnist a9a" selects some
@@ -135,13 +135,13 @@ $(OLDEST): $(TOOLS)
 	@$(PY) -m uv pip install -q --python .venv/oldest 'pytest>=9' 'hypothesis>=6.100' 'safetensors>=0.5'
 	@touch $@
 
-# Ray and Spark get an environment on top of .venv, so that they cannot slow down or change the other targets.
+# Ray, Spark and the frameworks get an environment on top of .venv, so that they cannot slow down or change the other targets.
 SITE := -c 'import site; print(site.getsitepackages()[0])'
 $(BACKENDS): $(TOOLS)
-	@echo "Installing Ray and Spark into .venv/backends (1 GB) ..."
+	@echo "Installing Ray, Spark and training frameworks into .venv/backends (1 GB) ..."
 	@$(PY) -m venv --clear --without-pip .venv/backends
 	@echo "import site; site.addsitedir('$$($(PY) $(SITE))')" >"$$(.venv/backends/bin/python $(SITE))/base.pth"
-	@$(subst $(PY),.venv/backends/bin/python,$(INSTALL)) -e '.[ray,spark]'
+	@$(subst $(PY),.venv/backends/bin/python,$(INSTALL)) -e '.[ray,spark,frameworks]'
 	@touch $@
 
 $(JAVA):

@@ -13,7 +13,7 @@ from typer.core import TyperCommand
 SECTIONS = {
     "Arguments": ("script", "args"),
     "Connection": ("controller", "host", "port", "key", "insecure"),
-    "Cluster": ("servers", "workers", "parts", "slice_elements", "evaluator"),
+    "Cluster": ("nproc_per_node", "nnodes", "servers", "workers", "parts", "slice_elements", "evaluator"),
     "Training": ("consistency", "optimizer", "schedule", "clip_norm", "clip_value", "epoch_share", "seed"),
     "Communication": ("compression", "push_compression", "pull_compression", "factors", "transport", "inflight_clocks"),
     "Stopping": ("stop_after", "stop_when", "patience"),

@@ -16,6 +16,7 @@ from ps.launch.gc_freeze import freeze_allocations
 # Subcommand name -> module that registers it. To add a subcommand, write its module and list it here.
 COMMANDS = {
     "run": "ps.cli.run",
+    "torchrun": "ps.cli.torchrun",
     "controller": "ps.cli.controller",
     "server": "ps.cli.server",
     "worker": "ps.cli.worker",

@@ -210,25 +210,35 @@ def run_options() -> list[inspect.Parameter]:
 
 @report_errors("run")
 def run(**flags: Any) -> int:
-    """Build the run options from the flags and config file, launch the run and return its exit code."""
+    """Launch the run that the flags describe, and return its exit code."""
+    dry_run = flags.pop("dry_run")
+    return launch(read_options(flags), dry_run)
+
+
+def read_options(flags: dict[str, Any]) -> RunOptions:
+    """Build the run options from the flags and the config file, and export the variables of `--env`."""
     options, locations = merge_config_file(flags, RunFile)
     config = {name: options.pop(name) for name in RunConfig.model_fields if name in options}
-    args, dry_run = tuple(flags.pop("args") or ()), flags.pop("dry_run")
+    args = tuple(flags.pop("args") or ())
     export_variables(options.pop("env", ()), os.environ, is_remote=options.get("on") is not None)
     if options.get("http") is not None:
         with locate_errors(locations):
             validate_http(options["http"], None, key_in(options.get("key")))
-    run = RunOptions(args=args, config=config, locations=locations, **options, **flags)
-    if run.on is None:
-        for flag, value in (("--hosts", run.hosts), ("--engine-args", run.engine_args), ("--dry-run", dry_run)):
+    return RunOptions(args=args, config=config, locations=locations, **options, **flags)
+
+
+def launch(options: RunOptions, dry_run: bool) -> int:
+    """Run a job, submit it to a scheduler or print its plan, and return the exit code."""
+    if options.on is None:
+        for flag, value in (("--hosts", options.hosts), ("--engine-args", options.engine_args), ("--dry-run", dry_run)):
             if value:
                 raise ConfigError(f"{flag}: This option requires --on ENGINE.")
     else:
         from ps.launch.engines.dry_run_and_sbatch import dry_run_or_submit  # imported lazily: local runs do not need it
 
-        if (code := dry_run_or_submit(run, sys.argv[2:], dry_run)) is not None:
+        if (code := dry_run_or_submit(options, sys.argv[2:], dry_run)) is not None:
             return code
-    return run_cluster(run)
+    return run_cluster(options)
 
 
 def add_to(app: typer.Typer) -> None:

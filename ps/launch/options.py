@@ -91,6 +91,8 @@ class RunOptions:
     locations: Mapping[str, str] = field(default_factory=dict)  # "FILE:LINE" of options set in a config file
     module: bool = False  # run `script` as a module, like `python -m`
     state: str | None = None  # path of the state file
+    is_torchrun: bool = False  # run a DDP script through `ps.torch.ddp.runner`; its workers restart only together
+    attempt: int = 0  # the number of restarts of the whole job so far
 
     @property
     def is_colocated(self) -> bool:
@@ -100,7 +102,17 @@ class RunOptions:
     @property
     def command(self) -> list[str]:
         """The command line of a worker process."""
-        return [sys.executable, *(["-m"] if self.module else []), self.script, *self.args]
+        runner = []
+        if self.is_torchrun:
+            is_model_read = self.save is not None or self.evaluator is not None
+            numbers = self.attempt, self.max_restarts or 0, int(is_model_read)
+            runner = ["-P", "-m", "ps.torch.ddp.runner", *map(str, numbers)]
+        return [sys.executable, *runner, *(["-m"] if self.module else []), self.script, *self.args]
+
+    @property
+    def subcommand(self) -> str:
+        """The `psctl` command that launches this run."""
+        return "torchrun" if self.is_torchrun else "run"
 
     @property
     def module_name(self) -> str:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from functools import partial
+from itertools import count
 from typing import TYPE_CHECKING
 
 from ps.config import RunConfig
@@ -52,9 +54,12 @@ def run_cluster(
                 from ps.launch.engines.placement import place_on_hosts  # imported lazily: local runs do not need it
 
                 options = stack.enter_context(place_on_hosts(options))
-            return run_with_restarts(partial(_run_attempt, options, make_control, server, dashboard))
+            attempts = (replace(options, attempt=number) for number in count())
+            return run_with_restarts(
+                lambda resume: _run_attempt(next(attempts), make_control, server, dashboard, resume)
+            )
     except ConfigError as error:
-        print(f"psctl run: {error}", file=sys.stderr)
+        print(f"psctl {options.subcommand}: {error}", file=sys.stderr)
         return 2
 
 
@@ -72,7 +77,7 @@ def _run_attempt(
         config, log, notices = select_start(config, options.state, resume, may_recover=False, records=records)
         options.make_record_dir()
     except (ConfigError, OSError) as error:
-        print(f"psctl run: {error}".replace("\n", " "), file=sys.stderr)
+        print(f"psctl {options.subcommand}: {error}".replace("\n", " "), file=sys.stderr)
         return 2, None
     from ps.controller.rpc.service import ControlServer  # imported lazily: loads gRPC
 
@@ -88,5 +93,5 @@ def _run_attempt(
                 job = ManagedJob(options, JobPlan(config, rules, sinks, key, dashboard), control, view, server)
                 return job.run(control.start(), options.script, options.args), job
     except (Error, OSError) as error:
-        print(f"psctl run: {error}", file=sys.stderr)
+        print(f"psctl {options.subcommand}: {error}", file=sys.stderr)
         return 1, None

@@ -44,7 +44,9 @@ def dry_run_or_submit(options: RunOptions, argv: Sequence[str], dry_run: bool) -
         flags = without_values([arg for arg in argv[:script_args_start] if arg != DRY_RUN])
         batch_argv = [*flags, *argv[script_args_start:]]
         name, resumes = f"ps-{Path(options.script).stem}", config.checkpoint_dir is not None
-        script = slurm.build_batch_script(batch_argv, name, config.workers, options.engine_args, log, resumes)
+        script = slurm.build_batch_script(
+            batch_argv, name, config.workers, options.engine_args, log, resumes, options.subcommand
+        )
         if not dry_run:
             return slurm.submit(script, log)
         print(script, end="")

@@ -61,9 +61,9 @@ def _repeat_by_tasks(nodes: list[str], tasks_per_node: str) -> list[str]:
 
 
 def build_batch_script(
-    command: Sequence[str], name: str, workers: int, args: str | None, log: str, resumes: bool
+    command: Sequence[str], name: str, workers: int, args: str | None, log: str, resumes: bool, subcommand: str = "run"
 ) -> str:
-    """Return the sbatch script that runs `psctl run` with the arguments in `command`.
+    """Return the sbatch script that runs a subcommand of `psctl` with the arguments in `command`.
 
     If `resumes` is true, the job requeues itself shortly before its time limit, and if it fails after losing a node.
 
@@ -71,7 +71,7 @@ def build_batch_script(
         ConfigError: `args` cannot be parsed, or a value does not fit on one #SBATCH line.
     """
     head = "".join(f"#SBATCH {line}\n" for line in _build_directives(name, workers, args, log, resumes))
-    run = shlex.join([sys.executable, "-m", "ps.cli.main", "run", *command])
+    run = shlex.join([sys.executable, "-m", "ps.cli.main", subcommand, *command])
     if not resumes:
         return f"#!/bin/bash\n{head}exec {run}\n"
     return (

@@ -54,6 +54,7 @@ class Job(ABC):
     grace_s = GRACE_S  # delay between SIGTERM and SIGKILL
     metrics_interval_s = METRICS_INTERVAL_S
     is_recovered = False  # whether an earlier controller started the attempt
+    script_resumes = False  # whether the script, not `ps`, restores the model after a restart
     free_restart = ""  # why a restart after this attempt does not count against the limit, if it does not
 
     def __init__(
@@ -155,7 +156,8 @@ class Job(ABC):
         """Whether the attempt failed in a way that a restart from the last checkpoint repairs."""
         failure = self.workers.failure
         culprit = self.monitor.status["culprit"] if failure is None else failure.culprit
-        return not self.supervisor.signals and culprit in [*map(server_peer, range(self.config.servers))]
+        is_server = culprit in [*map(server_peer, range(self.config.servers))]
+        return is_server and self.config.checkpoint_dir is not None and not self.supervisor.signals
 
     def fail(self, failure: Failure) -> None:
         """Record a failure, unless an earlier one explains it."""

@@ -43,6 +43,7 @@ class ManagedJob(Job):
     ) -> None:
         super().__init__(options, plan, control, view)
         self.grace_s, self.metrics_interval_s = options.grace_s, options.metrics_interval_s
+        self.script_resumes = options.is_torchrun
         self.faults = list(options.faults)  # not yet injected
         self.restarts = Counter[int]()  # by rank
         self._server = server
@@ -67,6 +68,8 @@ class ManagedJob(Job):
     def _survives_host_loss(self) -> bool:
         """Whether the processes of a lost host are replaced. That does not count against `--max-restarts`."""
         limit = self.options.max_restarts
+        if self.script_resumes:  # the job restarts as a whole, or not at all
+            return False
         return self._placer.can_move or is_elastic(self.config) if limit is None else limit > 0
 
     @property
@@ -74,7 +77,9 @@ class ManagedJob(Job):
         failure = self.workers.failure
         if failure is None or self.supervisor.signals or self.options.record is not None:  # a recording cannot continue
             return False
-        is_covered = is_elastic(self.config) or bool(self.free_restart)
+        if self.script_resumes:  # like torchrun, also after a script error
+            return bool(self.options.max_restarts) and "save" not in self.exits
+        is_covered = self.config.checkpoint_dir is not None and (is_elastic(self.config) or bool(self.free_restart))
         return super().may_restart or (is_covered and bool(failure.culprit and failure.lost_peer(self.monitor.workers)))
 
     # Starting processes
@@ -148,6 +153,8 @@ class ManagedJob(Job):
         return f"worker {rank}" in self.supervisor.running
 
     def replace_worker(self, rank: int, reason: str) -> bool:
+        if self.script_resumes:
+            return False
         clock = next((worker["clock"] for worker in self.monitor.workers if worker["rank"] == rank), 0)
         restart = self._budgets[rank].take(has_progressed=clock > self._restart_clocks.get(rank, 0))
         self._restart_clocks[rank] = clock

@@ -94,14 +94,14 @@ def run_with_restarts(run_attempt: Callable[[str | None], tuple[int, Job | None]
     resume, budget = None, None
     while True:
         code, job = run_attempt(resume)
-        if job is None or job.config.checkpoint_dir is None or not job.may_restart:
+        if job is None or not job.may_restart:
             return code
         budget = budget or RestartBudget(job.options.max_restarts, job.config)
         if not (reason := job.free_restart or budget.take(job.monitor.has_checkpoint)):
             return code
         resume = "auto" if job.monitor.has_checkpoint or job.is_recovered else job.config.resume
         origin = "the beginning" if resume == "never" else "the last checkpoint"
-        message = f"Restarting all processes from {origin} ({reason})."
+        message = f"Restarting all processes{'' if job.script_resumes else f' from {origin}'} ({reason})."
         write_line(sys.stderr, f"ps: {message}")
         if job.plan.dashboard is not None:
             job.plan.dashboard.state.add_event(message)

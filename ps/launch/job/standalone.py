@@ -70,7 +70,8 @@ class StandaloneJob(Job):
 
     @property
     def may_restart(self) -> bool:
-        return bool(self.free_restart) or (super().may_restart and not self._command)  # agents run a job only once
+        has_free_restart = bool(self.free_restart) and self.config.checkpoint_dir is not None
+        return has_free_restart or (super().may_restart and not self._command)  # agents run a job only once
 
     def supervise(self, now: float) -> None:
         if self.monitor.status["abandoned"]:
