@@ -31,8 +31,10 @@ Examples:
   psctl torchrun --on ssh --hosts a,b --consistency local:every=50 --compression int8 train.py
 """
 # They configure torchrun's rendezvous and agent, which ps replaces. They are accepted so that a command can be pasted.
-IGNORED_FLAGS = ("rdzv-backend", "rdzv-endpoint", "rdzv-id", "rdzv-conf", "master-addr", "master-port")
-IGNORED_FLAGS += ("local-addr", "monitor-interval", "start-method", "role", "tee", "redirects")
+IGNORED_FLAGS = (
+    "rdzv-backend", "rdzv-endpoint", "rdzv-id", "rdzv-conf", "master-addr", "master-port", "local-addr",
+    "monitor-interval", "start-method", "role", "tee", "redirects",
+)  # fmt: skip
 # The flags of `psctl run` that never apply.
 OMITTED = ("parts", "factors", "epoch_share", "module", "max_restarts")
 COUNT_ACCELERATORS = "import torch; print(torch.accelerator.device_count())"

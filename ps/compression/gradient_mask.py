@@ -61,5 +61,4 @@ class MaskDetector:
 
     def _exposed(self, nonzero: Array) -> Array:
         """Return which elements share quantization noise with a nonzero one."""
-        exposed: Array = nonzero.any(axis=1, keepdims=True) & (nonzero.any(axis=0) | (not self._keeps_columns))
-        return exposed
+        return np.outer(nonzero.any(axis=1), nonzero.any(axis=0) | (not self._keeps_columns))

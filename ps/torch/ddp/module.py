@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any, NoReturn, Self
 
 import torch
+from torch._compile import _disable_dynamo
 from torch.distributed.utils import _to_kwargs
 
 from ps.client.client import Client
@@ -55,7 +56,8 @@ class DistributedDataParallel(TorchDdp):
         assert group is not None
         if any(map(torch.nn.parameter.is_lazy, module.parameters())):
             raise ConfigError("DistributedDataParallel: The model has lazy parameters. Run one batch through it first.")
-        self.module, self.process_group = module, torch.distributed.group.WORLD if client is None else None
+        self.module = module
+        self.process_group: Any = torch.distributed.group.WORLD if client is None else None
         self.device = next(module.parameters(), torch.empty(0)).device
         self.device_type = self.device.type
         self.device_ids = None if self.device_type == "cpu" else given.get("device_ids") or None
@@ -83,16 +85,16 @@ class DistributedDataParallel(TorchDdp):
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         """Run the model, and prepare to synchronize the next backward pass unless `no_sync` is in effect."""
         self._run_eagerly(self._before_forward)
-        if self.device_ids:
+        if self.device_ids and len(inputs) + len(kwargs):
             device = self.device_ids[0]
             target = torch.device(self.device_type, device) if isinstance(device, int) else torch.device(device)
-            (inputs,), (kwargs,) = _to_kwargs(inputs, kwargs, target, False) if inputs or kwargs else ([()], [{}])
+            (inputs,), (kwargs,) = _to_kwargs(inputs, kwargs, target, False)
         output = self.module(*inputs, **kwargs)
         self._run_eagerly(self._after_forward, output)
         return output
 
     @staticmethod
-    @torch._disable_dynamo  # imports the compiler only on first use
+    @_disable_dynamo  # imports the compiler only on first use
     def _run_eagerly(function: Any, *args: Any) -> None:
         function(*args)
 
@@ -135,7 +137,7 @@ class DistributedDataParallel(TorchDdp):
         refuse("Join, for uneven inputs,", "Give all workers the same number of batches, as DistributedSampler does.")
 
     join_hook = join
-    _join_config = None  # type: ignore[assignment]  # so that `Join` gets as far as `join_hook`
+    _join_config = None  # so that `Join` gets as far as `join_hook`
 
     def _set_static_graph(self) -> None:
         self.static_graph = True

@@ -8,13 +8,13 @@ from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import _create_work_from_future
 
 from ps.client.client import Client
 from ps.errors import ConfigError
 from ps.torch.ddp.group import WorkerGroup, describe, from_bytes, host_bytes, load_all, worker_group
 
 BACKEND = "ps"
+c10d: Any = torch._C._distributed_c10d  # its stubs describe the C++ backends, and differ between versions
 Tensors = Sequence[torch.Tensor]
 REDUCTIONS: dict[str, Callable[[torch.Tensor, torch.Tensor], torch.Tensor]] = {
     "SUM": torch.add,
@@ -46,7 +46,7 @@ def init_process_group(client: Client, *, allow_worker_loss: bool = False) -> No
     if BACKEND not in dist.Backend.backend_list:
         devices = dict.fromkeys(["cpu", "cuda", "xpu", "mps", torch._C._get_privateuse1_backend_name()])
         dist.Backend.register_backend(BACKEND, _create_group, devices=list(devices))
-    _torch_init_process_group(BACKEND, store=dist.HashStore(), rank=group.rank, world_size=group.size)
+    _torch_init_process_group(BACKEND, store=c10d.HashStore(), rank=group.rank, world_size=group.size)
 
 
 def _create_group(store: Any, rank: int, size: int, timeout: Any) -> PsProcessGroup:
@@ -65,16 +65,16 @@ def refuse(feature: str, remedy: str) -> NoReturn:
 def _completed(result: Any) -> Any:
     future: torch.futures.Future[Any] = torch.futures.Future()
     future.set_result(result)
-    return _create_work_from_future(future)
+    return c10d._create_work_from_future(future)
 
 
-class PsProcessGroup(dist.ProcessGroup):
+class PsProcessGroup(c10d.ProcessGroup):  # type: ignore[misc]
     """A process group of all workers. Every operation completes before it returns, also with `async_op=True`."""
 
     default: WorkerGroup | None = None  # of the latest `init_process_group`
 
     def __init__(self, workers: WorkerGroup) -> None:
-        super().__init__(workers.rank, workers.size)  # type: ignore[call-overload]
+        super().__init__(workers.rank, workers.size)
         self.workers = workers
 
     def getBackendName(self) -> str:
@@ -104,28 +104,28 @@ class PsProcessGroup(dist.ProcessGroup):
                 raise ConfigError(f"{call}: Worker {rank} sent {len(payload)} bytes for a {describe(output)} output.")
             load_all([output], payload)
 
-    def allreduce(self, tensors: Tensors, opts: Any = None) -> Any:  # type: ignore[override]
+    def allreduce(self, tensors: Tensors, opts: Any = None) -> Any:
         for tensor in tensors:
             tensor.data.copy_(self._reduce("all_reduce", tensor, opts))
         return _completed(tensors)
 
     allreduce_coalesced = allreduce
 
-    def reduce(self, tensors: Tensors, opts: Any) -> Any:  # type: ignore[override]
+    def reduce(self, tensors: Tensors, opts: Any) -> Any:
         for tensor in tensors:
             total = self._reduce(f"reduce to rank {opts.rootRank}", tensor, opts)
             if self.workers.rank == opts.rootRank:
                 tensor.data.copy_(total)
         return _completed(tensors)
 
-    def broadcast(self, tensors: Tensors, opts: Any) -> Any:  # type: ignore[override]
+    def broadcast(self, tensors: Tensors, opts: Any) -> Any:
         for tensor in tensors:
             call = f"broadcast of {describe(tensor.reshape(-1))}"
             payload = bytes(host_bytes(tensor)) if self.workers.rank == opts.rootRank else b""
             load_all([tensor], self.workers.broadcast_bytes(call, payload, opts.rootRank))
         return _completed(tensors)
 
-    def allgather(self, outputs: Sequence[Tensors], tensors: Tensors, opts: Any = None) -> Any:  # type: ignore[override]
+    def allgather(self, outputs: Sequence[Tensors], tensors: Tensors, opts: Any = None) -> Any:
         for places, tensor in zip(outputs, tensors, strict=True):
             self._gather_into("all_gather", places, tensor)
         return _completed(outputs)
@@ -136,18 +136,18 @@ class PsProcessGroup(dist.ProcessGroup):
 
     _allgather_base = all_gather_single  # its name in older versions of PyTorch
 
-    def gather(self, outputs: Sequence[Tensors], tensors: Tensors, opts: Any) -> Any:  # type: ignore[override]
+    def gather(self, outputs: Sequence[Tensors], tensors: Tensors, opts: Any) -> Any:
         self._gather_into(f"gather to rank {opts.rootRank}", outputs[0] if outputs else [], tensors[0])
         return _completed(outputs)
 
-    def scatter(self, outputs: Tensors, tensors: Sequence[Tensors], opts: Any) -> Any:  # type: ignore[override]
+    def scatter(self, outputs: Tensors, tensors: Sequence[Tensors], opts: Any) -> Any:
         (output,), rank = outputs, self.workers.rank
         payload = b"".join(map(host_bytes, tensors[0])) if rank == opts.rootRank else b""
         data = self.workers.broadcast_bytes(f"scatter of {describe(output.reshape(-1))}", payload, opts.rootRank)
         load_all(outputs, data[rank * output.nbytes : (rank + 1) * output.nbytes])
         return _completed(outputs)
 
-    def reduce_scatter(self, outputs: Tensors, tensors: Sequence[Tensors], opts: Any = None) -> Any:  # type: ignore[override]
+    def reduce_scatter(self, outputs: Tensors, tensors: Sequence[Tensors], opts: Any = None) -> Any:
         for output, parts in zip(outputs, tensors, strict=True):
             total = self._reduce("reduce_scatter", torch.cat([part.reshape(-1) for part in parts]), opts)
             output.data.copy_(total.split([part.numel() for part in parts])[self.workers.rank].view_as(output))
@@ -158,7 +158,7 @@ class PsProcessGroup(dist.ProcessGroup):
 
     _reduce_scatter_base = reduce_scatter_single  # its name in older versions of PyTorch
 
-    def alltoall(self, outputs: Tensors, tensors: Tensors, opts: Any = None) -> Any:  # type: ignore[override]
+    def alltoall(self, outputs: Tensors, tensors: Tensors, opts: Any = None) -> Any:
         for rank, tensor in enumerate(tensors):
             self._gather_into(f"all_to_all to rank {rank}", outputs if rank == self.workers.rank else [], tensor)
         return _completed(outputs)
@@ -172,11 +172,11 @@ class PsProcessGroup(dist.ProcessGroup):
         opts: Any = None,
     ) -> Any:
         def split(whole: torch.Tensor, sizes: list[int]) -> Tensors:
-            return whole.split(sizes or [len(whole) // self.workers.size] * self.workers.size)
+            return list(whole.split(sizes or [len(whole) // self.workers.size] * self.workers.size))
 
         return self.alltoall(split(output, output_sizes), split(tensor, input_sizes))
 
-    alltoall_base = all_to_all_single  # type: ignore[assignment]  # its name in older versions of PyTorch
+    alltoall_base = all_to_all_single  # its name in older versions of PyTorch
 
     def barrier(self, opts: Any = None) -> Any:
         self.workers.barrier()

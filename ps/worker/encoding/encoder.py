@@ -253,7 +253,7 @@ class Encoder:
                 if uses_rotation(self.codec(slice_id)) and not saved.get("rotated"):
                     # Other codecs can hold back a large residual. Delivering it within a few steps spikes the loss.
                     del self.memory[slice_id]
-                elif np.shape(saved.get("zeros")) == self._mask(slice_id).history_RC.shape:
+                elif "zeros" in saved and saved["zeros"].shape == self._mask(slice_id).history_RC.shape:
                     np.copyto(self._mask(slice_id).history_RC, saved["zeros"])
 
     # ---- internals--------------------------------------------------------------------------------------------------

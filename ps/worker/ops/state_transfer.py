@@ -20,7 +20,7 @@ from ps.messages.state_transfer import (
 )
 from ps.types import CONTROLLER, NO_WORKER, Array, PeerId, WorkerId
 from ps.worker.io.event_loop import EventLoop
-from ps.worker.io.feature_hooks import FeatureHooks
+from ps.worker.io.feature_hooks import FeatureHooks, Handler
 
 
 class SnapshotDownload:
@@ -54,7 +54,7 @@ class StateTransfer:
         self._has_progressed = False  # a chunk has been sent since `drain` last looked
         self._download: SnapshotDownload | None = None
         self.is_model_wanted = False  # by a reader
-        requests = {StateWanted: self._on_wanted, ModelWanted: self._on_model_wanted}
+        requests: dict[type, Handler] = {StateWanted: self._on_wanted, ModelWanted: self._on_model_wanted}
         worker.features.enable(FeatureHooks({**requests, StateUploadAck: self._on_ack, StateDownload: self._on_chunk}))
 
     def cancel_uploads(self) -> None:
