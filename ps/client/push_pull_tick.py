@@ -301,7 +301,15 @@ class TrainingMixin(CheckpointStateMixin):
 
         `grads` and `weight` are as in `push`. `names`, `out` and `rows` are as in `pull`.
         """
-        clock, pull = self.clock, self._push_pull(grads, weight, names, out, rows, timeout)
+        return self._await_push_pull(self.clock, self._push_pull(grads, weight, names, out, rows, timeout))
+
+    def _exchange_finite(self, arrays: Mapping[str, Array]) -> None:
+        """Push arrays that are known to be finite, finish the clock, and overwrite them with the new values."""
+        with self.lock:
+            self._divergence.accept(arrays)
+            self._await_push_pull(self.clock, self._push_pull(arrays, 1.0, list(arrays), arrays, None, None, True))
+
+    def _await_push_pull(self, clock: int, pull: PullFuture) -> dict[str, Array]:
         self._sharing.pushing_clock = clock
         try:
             return pull.now()
@@ -330,6 +338,7 @@ class TrainingMixin(CheckpointStateMixin):
         out: Mapping[str, Array] | None,
         rows: Mapping[str, Any] | None,
         timeout: float | None,
+        is_finite: bool = False,
     ) -> PullFuture:
         previous_lookups = self._lookups.copy()  # the gradients refer to this clock's rows, not the next pull's
         array_names, outputs, lookups = self._prepare_pull("push_pull", names, out, rows)
@@ -337,7 +346,7 @@ class TrainingMixin(CheckpointStateMixin):
         worker, seconds, weight = self._worker, self._timeout(timeout), checked_weight(weight)
         worker.step_timer.end_compute()
         arrays = checked_grads(worker, grads, previous_lookups)
-        is_dropped = bool(self._screen(arrays))
+        is_dropped = not is_finite and bool(self._screen(arrays))
         self._divergence.end_clock()
         if is_dropped:
             worker.tick(seconds)

@@ -82,10 +82,10 @@ class GradientExchange:
         for index, (name, parameter) in enumerate(self._parameters.items()):
             array = arrays[name] = self._read(name, parameter)
             used_P[index] = parameter.grad is not None
-            if not kernels.all_finite(array.reshape(-1)):  # the client would drop the whole push
+            if not kernels.all_finite(array.reshape(-1)):  # the servers would reject the whole push
                 nonfinite_P[index] = 1
                 array.fill(0)
-        group.client.push_pull(arrays, names=list(arrays), out=arrays)
+        group.client._exchange_finite(arrays)
         group.check_present("backward", np.flatnonzero(present_W).tolist())
         if self._sums:
             self.has_diverged |= bool(digests[1] != digests[0] ** 2)

@@ -8,6 +8,7 @@ from typing import Any, NoReturn, Self
 
 import torch
 from torch._compile import _disable_dynamo
+from torch._utils import _get_device_index
 from torch.distributed.utils import _to_kwargs
 
 from ps.client.client import Client
@@ -87,7 +88,7 @@ class DistributedDataParallel(TorchDdp):
         self._run_eagerly(self._before_forward)
         if self.device_ids and len(inputs) + len(kwargs):
             device = self.device_ids[0]
-            target = torch.device(self.device_type, device) if isinstance(device, int) else torch.device(device)
+            target = torch.device(self.device_type, _get_device_index(device, optional=True))
             (inputs,), (kwargs,) = _to_kwargs(inputs, kwargs, target, False)
         output = self.module(*inputs, **kwargs)
         self._run_eagerly(self._after_forward, output)
