@@ -58,6 +58,7 @@ nav:
       - Migration: get-started/migration.md
       - Examples: get-started/examples.md
   - Training:
+      - Unchanged DDP scripts: training/torchrun.md
       - NumPy client: training/numpy-client.md
       - PyTorch: training/pytorch.md
       - JAX: training/jax.md

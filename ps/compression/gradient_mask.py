@@ -41,7 +41,8 @@ class MaskDetector:
         """Record a gradient, and return whether it looks masked."""
         matrix = grad_N[: self._shape[0] * self._shape[1]].reshape(self._shape)
         nonzero_RC, history_RC = matrix[self._sample] != 0, self.history_RC
-        history_RC[nonzero_RC & (history_RC == STILL_ZERO)] = RECOVERED
+        if np.count_nonzero(history_RC):
+            history_RC[nonzero_RC & (history_RC == STILL_ZERO)] = RECOVERED
         if (nonzeros := np.count_nonzero(nonzero_RC)) == nonzero_RC.size:
             return False
         if nonzeros < NONZEROS_MIN:
