@@ -86,7 +86,8 @@ class Manifest(BaseModel, frozen=True, ser_json_inf_nan="strings"):
     @property
     def optimizer_spec(self) -> str:
         """The server optimizer of the saved run."""
-        return self.optimizer or self.config.get("optimizer") or consistency(self.config["consistency"]).OPTIMIZER
+        model = consistency(self.config.get("consistency", "bsp"))
+        return self.optimizer or self.config.get("optimizer") or model.OPTIMIZER
 
     def for_workers(self, workers: int) -> Manifest:
         """Return the manifest with the clocks at which a job of this size resumes.

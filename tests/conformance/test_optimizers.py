@@ -32,7 +32,7 @@ EXTRA_SPECS = [
 
 @pytest.mark.parametrize("spec", [*UNWRAPPED.values(), *WRAPPED, *EXTRA_SPECS])
 def test_builtin_optimizer_conforms(spec: str) -> None:
-    check_optimizer(optimizer(spec), zero_gradient_keeps_values="ftrl" not in spec)
+    check_optimizer(optimizer(spec), zero_gradient_keeps_values="ftrl" not in spec and spec != "average")
 
 
 @dataclass(frozen=True)

@@ -79,7 +79,7 @@ def test_every_message_class_has_unique_code() -> None:
     modules = messages, messages.data_progress, messages.final_checkpoint, messages.state_transfer, version_pulls
     classes = {
         cls
-        for module in (*modules, messages.data_plane, messages.outage)
+        for module in (*modules, messages.data_plane, messages.outage, messages.collectives)
         for _, cls in inspect.getmembers(module, inspect.isclass)
     }
     exported = {cls for cls in classes if cls.__module__.startswith("ps.messages.")} - {

@@ -69,7 +69,7 @@ def test_flag_error_names_the_primary_spelling(capsys: Capture) -> None:
 @pytest.mark.parametrize("command", COMMANDS)
 def test_help_lists_primary_spelling_before_alias(capsys: Capture, command: str) -> None:
     out = psctl(capsys, command, "--help")[1]
-    assert out.count("--page") == out.count("--dashboard, --page") == (command in ("run", "status"))
+    assert out.count("--page") == out.count("--dashboard, --page") == (command in ("run", "torchrun", "status"))
     assert (
         out.count("--parts") == out.count("--pipeline-stages, --parts") == (command in ("run", "controller", "profile"))
     )

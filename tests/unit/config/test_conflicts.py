@@ -50,6 +50,11 @@ ENABLED_BY: dict[conflict_features.Feature, dict[str, Any]] = {
     conflict_features.PUSH_ONLY_CODEC: {"pull_compression": "qsgd"},
     conflict_features.UNSTABLE_PUSHES: {**DILOCO, "push_compression": "topk"},
     conflict_features.UNSTABLE_PULLS: DILOCO,
+    conflict_features.DOWNPOUR: {"consistency": "downpour"},
+    conflict_features.MOMENTUM_CODEC: {"push_compression": "dgc"},
+    conflict_features.SERVER_OPTIMIZER: {"optimizer": "sgd:lr=1"},
+    conflict_features.LR_SCHEDULE: {"schedule": "cosine:clocks=9"},
+    conflict_features.OPTIMIZER_RULES: {"parameters": [{"match": "w", "lr_scale": 2}]},
 }
 
 
