@@ -64,7 +64,7 @@ acceptance: $(NATIVE) $(TOOLS) $(WEED)  ## compare interrupted jobs with undistu
 # One test at a time, because each process would start its own clusters.
 test-backends: $(NATIVE) $(BACKENDS) $(if $(shell command -v java),,$(JAVA))  ## run the Ray, Spark and framework tests, as `make acceptance` does last
 	PATH="$$PATH:$$(pwd)/$(dir $(JAVA))" .venv/backends/bin/python -m pytest tests/integration/engines tests/spark tests/frameworks \
-	  -m acceptance -o faulthandler_timeout=600 $(ARGS)
+	  tests/pytorch/test_psctl_torchrun.py -m acceptance -o faulthandler_timeout=600 $(ARGS)
 
 data:  ## download the public datasets into DATA, $PS_DATA or ./data; ARGS="mnist a9a" selects some
 	$(PYTHON) benchmarks/download_data.py $(if $(DATA),--data "$(DATA)") $(ARGS)

@@ -205,6 +205,18 @@ def test_compressed_gradients_keep_the_replicas_identical(codec, loss_ratio_max)
     assert held_out_loss(first) < loss_ratio_max * held_out_loss(expected)
 
 
+def test_replicas_that_received_different_gradients_are_resynchronized():
+    def train(client):
+        model = DistributedDataParallel(net := Net(), client=client)
+        optimizers = OPTIMIZERS["muon and adamw"](net)
+        train_steps(model, optimizers, client.rank, range(3))
+        model._replica._gradients._sums["ps.gradient.first.weight"] += 0.1 * client.rank  # as after a failover
+        train_steps(model, optimizers, client.rank, range(3, 8))
+        return net
+
+    assert_same(*run(train, compression="int8"))
+
+
 @pytest.mark.parametrize("options", RELAXED.values(), ids=RELAXED)
 def test_two_optimizers_train_under_relaxed_consistency(options):
     make = OPTIMIZERS["muon and adamw"]

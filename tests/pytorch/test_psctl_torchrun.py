@@ -115,6 +115,9 @@ def test_compressed_replicas_agree_after_a_failover(harness, expected):
     running = start(harness, "ps", "plain.py", "--pause-at=2", flags=["--replicas=2", "--compression=int8"])
     kill_primary(harness, "ps", running)
     finish(running)
+    torch.testing.assert_close(
+        *(torch.load(harness.folder / f"ps/parameters{rank}.pt") for rank in range(2)), rtol=0, atol=0
+    )
     assert saved(harness, "ps")["loss"] < 1.2 * expected["loss"]
 
 

@@ -55,4 +55,5 @@ for epoch in range(first_epoch, args.epochs):
         state = {"model": model.module.state_dict(), "optimizer": optimizer.state_dict()}
         torch.save(state | {"epoch": epoch, "loss": (totals[0] / totals[1]).item()}, path)
     dist.barrier()
+torch.save(list(model.parameters()), args.folder / f"parameters{rank}.pt")
 dist.destroy_process_group()
