@@ -16,6 +16,7 @@ from ps.optim import Optimizer, Wrapper
 from ps.optim.adagrad import Adagrad
 from ps.optim.adam import Adam
 from ps.optim.add import Add
+from ps.optim.average import Average
 from ps.optim.delayed_nesterov import DelayedNesterov
 from ps.optim.momentum import Momentum
 from ps.optim.nesterov import Nesterov
@@ -58,8 +59,8 @@ COSTS: dict[tuple[str, str], dict[str, dict[str, float]]] = {
 def accuracy_warnings(codecs: Iterable[Codec | None], optimizer: Optimizer, model: Consistency) -> set[str]:
     """Return a warning for each codec that loses accuracy with this server optimizer and consistency model.
 
-    Local steps are judged only with outer momentum (DiLoCo). The workers' optimizer is unknown then, so the warning
-    reports the worst one.
+    Local steps are judged only with outer momentum (DiLoCo). The workers' optimizer is unknown then, as it is if the
+    servers only average, so the warning reports the worst one.
     """
     family, is_local = _optimizer_family(optimizer), model.cadence.carries == "delta"
     if is_local and family != "momentum":
@@ -67,7 +68,7 @@ def accuracy_warnings(codecs: Iterable[Codec | None], optimizer: Optimizer, mode
     consistency, warnings = "DiLoCo" if is_local else _consistency_family(model), set()
     for name in set(map(_codec_name, codecs)):
         measured = COSTS.get((name, consistency), {})
-        if rules := [rule for rule in measured if is_local or rule == family]:
+        if rules := [rule for rule in measured if is_local or isinstance(optimizer, Average) or rule == family]:
             _, rule = max((max(measured[rule].values()), rule) for rule in rules)
             costs = " and ".join(COST_PHRASES[task].format(cost) for task, cost in measured[rule].items())
             warnings.add(

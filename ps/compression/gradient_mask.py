@@ -15,7 +15,7 @@ from ps.types import Array, Float32
 SAMPLE_SIDE = 32
 NONZEROS_MIN = 8  # a sample with fewer says nothing, so the whole gradient is examined
 SPARSE_SHARE = 0.25  # this share of zeros is a mask, wherever they are
-LASTING_SHARE = 0.01  # and so is this share of zeros in elements that have never recovered from one
+LASTING_SHARE = 0.01  # so is this share of zeros in elements that have not yet been nonzero after a zero
 NEVER_ZERO, STILL_ZERO, RECOVERED = range(3)
 
 
@@ -32,7 +32,7 @@ class MaskDetector:
 
     def __init__(self, rows: int, columns: int, keeps_columns: bool) -> None:
         self._shape, self._keeps_columns = (rows, columns), keeps_columns
-        # Odd strides do not fall in step with patterns such as 2:4 sparsity.
+        # Odd strides visit every position of a pattern whose period is a power of two, such as 2:4 sparsity.
         row_stride, column_stride = (length // SAMPLE_SIDE | 1 for length in self._shape)
         self._sample = np.s_[::row_stride, ::column_stride]
         self.history_RC = np.full((-(-rows // row_stride), -(-columns // column_stride)), NEVER_ZERO, np.uint8)

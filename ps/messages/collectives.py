@@ -28,7 +28,7 @@ class Collective:
 @message(130)
 @frozen
 class CollectiveDone:
-    """Controller -> workers: like `BarrierOpen`, with the payload of each rank. It is empty after a plain `Barrier`."""
+    """Controller -> workers: like `BarrierOpen`, with the payloads. A rank that called `barrier` has an empty one."""
 
     number: Number
     ranks: Annotated[tuple[int, ...], tuple_of(INT64, WORKERS_MAX)]

@@ -40,8 +40,8 @@ class ParameterMirror:
                 f"{tuple(shape)} {dtype}" for shape, dtype in ((self._shape, self._dtype), (data.shape, data.dtype))
             )
             raise ConfigError(
-                f"Parameter {self.name!r} changed from {expected} to {got} after the optimizer was wrapped. "
-                "Convert the model (.half, .double) before creating ps.torch.DistributedOptimizer."
+                f"Parameter {self.name!r} changed from {expected} to {got} after it was wrapped. "
+                "Convert the model (.half, .double) before wrapping it or its optimizer."
             )
         if data.device.type == "cpu" and data.is_contiguous():
             self._host_copy = None

@@ -227,6 +227,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             return loss
         parameters = [mirror.parameter for mirror in self._trained.values()]
         written = self._write_detector.scan() if self._detects_writes else 0
+        self._gradients.expose_overflow(self, scaler)
         weight = self._worker.reduce(parameters, float(self.examples), written if self._can_write else 0)
         self.inner._opt_called = True  # type: ignore[attr-defined]  # avoids the scheduler's missing-step warning
         is_finite = self._gradients.prepare(self, scaler)

@@ -23,6 +23,13 @@ class GradientCollector:
     ) -> None:
         self._trained, self._clip_norm, self._scaler = trained, clip_norm, scaler
 
+    def expose_overflow(self, optimizer: torch.optim.Optimizer, scaler: torch.amp.GradScaler | None) -> None:
+        """Put Inf back into a gradient if the script's `unscale_` has found any, which clipping may have removed."""
+        found = {} if scaler is None else scaler._per_optimizer_states[id(optimizer)]["found_inf_per_device"]
+        if any(map(float, found.values())):
+            grads = (mirror.parameter.grad for mirror in self._trained.values())
+            next(grad for grad in grads if grad is not None).fill_(torch.inf)
+
     def prepare(self, optimizer: torch.optim.Optimizer, caller: torch.amp.GradScaler | None = None) -> bool:
         """Unscale and clip the gradients. Return False if they overflowed and the step must be skipped.
 

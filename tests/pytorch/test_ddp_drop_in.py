@@ -16,6 +16,7 @@ from ps.checkpoint.export import export
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.store import CheckpointStore
 from ps.torch import DistributedDataParallel
+from ps.torch.ddp.group import worker_group
 
 DILOCO = {"consistency": "local:every=4", "optimizer": "nesterov:lr=0.7,decay=0.5"}
 RELAXED = {
@@ -159,20 +160,22 @@ def test_sparse_and_channels_last_gradients_keep_their_form(dtype):
         torch.testing.assert_close([grad.to_dense() for grad in grads], [grad.to_dense() for grad in expected])
 
 
+@pytest.mark.parametrize("reduces_loss", [False, True])
 @pytest.mark.parametrize("consistency", ["bsp", "ssp:staleness=0", "local:every=3"])
-def test_overflow_on_one_worker(consistency):
+def test_overflow_on_one_worker(consistency, reduces_loss):
     """Under bsp all workers skip the step. Otherwise it costs only that worker's update, and no clock."""
 
     def train(client):
         model, scaler = DistributedDataParallel(Net(), client=client), torch.amp.GradScaler("cpu", 8.0)
         optimizer = torch.optim.SGD(model.parameters(), 0.01)
         for step in range(6):
+            loss = loss_of(model, client.rank, step) * (torch.inf if (client.rank, step) == (1, 2) else 1)
             optimizer.zero_grad()
-            scaler.scale(
-                loss_of(model, client.rank, step) * (torch.inf if (client.rank, step) == (1, 2) else 1)
-            ).backward()
+            scaler.scale(loss).backward()
             scaler.step(optimizer)
             scaler.update()
+            if reduces_loss:
+                worker_group(client).gather_bytes("all_reduce", b"")
         client.barrier()
         return scaler.get_scale(), client.clock, model.module
 
@@ -322,6 +325,44 @@ def test_resumed_job_continues_from_the_scripts_own_checkpoint(options, tmp_path
     half, _ = run(partial(train, steps=range(8), state=Net()), checkpoint_dir=str(tmp_path), **options)
     for net in run(partial(train, steps=range(8, 16), state=half), checkpoint_dir=str(tmp_path), **options):
         assert_same(net, expected)
+
+
+def test_all_workers_reload_what_rank_0_has_saved_in_mid_round():
+    def train(client):
+        model = DistributedDataParallel(net := Net(), client=client)
+        train_steps(model, [torch.optim.SGD(net.parameters(), 0.1)], client.rank, range(6))
+        saved[client.rank] = copy.deepcopy(net)
+        client.barrier()
+        net.load_state_dict(saved[0].state_dict())
+        loss_of(model, client.rank, 0)
+        return net
+
+    saved = {}
+    for net in run(train, **DILOCO):
+        assert_same(net, saved[0])
+
+
+def test_one_worker_may_swap_other_weights_in_and_out():
+    def train(client, swaps):
+        model = DistributedDataParallel(net := Net(), client=client)
+        for step in range(8):
+            train_steps(model, [torch.optim.SGD(net.parameters(), 0.1)], client.rank, [step])
+            for other in (Net(7), copy.deepcopy(net)) if swaps and client.rank == 0 else ():
+                net.load_state_dict(other.state_dict())
+        return net
+
+    assert_same(*(run(partial(train, swaps=swaps), **DILOCO)[0] for swaps in (True, False)))
+
+
+def test_updates_by_hand_are_refused_outside_bsp():
+    def train(client):
+        model = DistributedDataParallel(net := Net(), client=client)
+        for step in range(3):
+            loss_of(model, client.rank, step).backward()
+            net.last.weight.data -= 0.1 * net.last.weight.grad
+
+    with pytest.raises(ps.ConfigError, match="by hand or from master copies"):
+        run(train, **DILOCO)
 
 
 def test_worker_that_takes_fewer_steps_is_named():

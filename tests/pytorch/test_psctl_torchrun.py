@@ -152,4 +152,4 @@ def test_workers_are_spread_over_the_hosts(capsys, monkeypatch):
     with pytest.raises(SystemExit, match="0"):
         main(["torchrun", "--on=ssh", "--hosts=a,b", "--nproc-per-node=2", "--dry-run", str(SCRIPTS / "plain.py")])
     lines = [line.partition(":")[0] for line in capsys.readouterr().out.splitlines() if line.startswith("worker")]
-    assert lines == [f"worker {rank} on {host}" for rank, host in enumerate("abab")]
+    assert lines == [f"worker {rank} on {host}" for rank, host in enumerate("aabb")]

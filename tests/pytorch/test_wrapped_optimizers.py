@@ -27,6 +27,7 @@ def test_overflow_under_scaler_step_ends_the_clock_and_contributes_nothing(consi
             scaler.scale((1 + 2 * client.rank) * slope * model[0].sum()).backward()
             if unscales:
                 scaler.unscale_(optimizer)
+                nn.utils.clip_grad_value_(model.parameters(), 9.0)  # removes the Inf
             scaler.step(optimizer)
             scaler.update()
         client.barrier()

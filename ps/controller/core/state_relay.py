@@ -91,7 +91,7 @@ class StateRelay:
             self._published[rank % self._stages] = bytes(received)
             self._has_final = upload.is_final
             self._serve_model_readers()
-        elif upload.joiner == rank:
+        elif upload.joiner == rank:  # the reply to `ModelWanted`
             self._send_model(bytes(received))
         elif self._waiting.pop(upload.joiner, None) is not None:
             self._send_chunk(worker_peer(upload.joiner), bytes(received), 0)

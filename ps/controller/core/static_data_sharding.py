@@ -21,6 +21,13 @@ class SplitSettings(NamedTuple):
     is_lockstep: bool
 
 
+class UnsentSteps(NamedTuple):
+    """Local steps from a checkpoint that have not reached the servers, and the data rank that has restored them."""
+
+    first_batch: int
+    holder: int
+
+
 @dataclass
 class Share:
     """One data shard's part of a dataset."""
@@ -29,14 +36,12 @@ class Share:
     stream: Stream = field(default_factory=Stream)
     cursor: int = 0  # as last reported; the worker may be further
     skipped: Spans = field(default_factory=list)  # indices of batches that were passed over
-    # Local steps from a checkpoint that have not reached the servers: their first batch, and the data rank that holds
-    # them. The stream keeps those batches, so that they can be taken back.
-    unsent: tuple[int, int] | None = None
+    unsent: UnsentSteps | None = None  # the stream keeps their batches, so that they can be taken back
 
     @property
     def sent_cursor(self) -> int:
         """The index below which all batches have reached the servers."""
-        return self.cursor if self.unsent is None else self.unsent[0]
+        return self.cursor if self.unsent is None else self.unsent.first_batch
 
     def count(self, end: int) -> Counter[str]:
         """Count the examples of the batches from the stream's base to `end`."""
@@ -93,17 +98,20 @@ class StaticShares:
 
         Args:
             round_starts: By data rank, the cursor at its last exchange, or -1 if it made none since it had started.
-            holder_of: Maps a saved data rank to the one that restores its steps. None if no single loss can drop any.
+            holder_of: Maps a saved data rank to the one that restores its steps. None if there are no such steps, or
+                if every worker restores their mean.
         """
         for rank, share in self.shares.items():
             start, holder = share.unsent or (share.cursor, rank)
             if round_starts.get(holder, -1) >= 0:
-                start = round_starts.get(rank, share.cursor)
-            share.unsent = (start, holder_of(holder)) if holder_of is not None and holder in round_starts else None
+                start = max(round_starts.get(rank, -1), share.cursor)
+            share.unsent = None
+            if holder_of is not None and holder in round_starts:
+                share.unsent = UnsentSteps(start, holder_of(holder))
 
     def held_by(self, holder: int) -> list[int]:
         """Return the data ranks whose unsent local steps `holder` has restored."""
-        return [rank for rank, share in self.shares.items() if share.unsent is not None and share.unsent[1] == holder]
+        return [rank for rank, share in self.shares.items() if share.unsent and share.unsent.holder == holder]
 
     def settle_unsent(self, holder: int, is_lost: bool) -> None:
         """Record that a data rank has sent the local steps that it restored, or take back their batches."""
@@ -195,6 +203,6 @@ class StaticShares:
             for item in data["shares"]
         }
         for item in data["shares"]:
-            shares[item["rank"]].unsent = tuple(item["unsent"]) if "unsent" in item else None
+            shares[item["rank"]].unsent = UnsentSteps(*item["unsent"]) if "unsent" in item else None
         pieces = [piece for share in shares.values() for piece in share.stream.pieces]
         return cls(next(piece.split for piece in pieces if piece.stop == ENDLESS), shares, data["counts"])

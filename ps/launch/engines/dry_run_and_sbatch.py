@@ -11,7 +11,7 @@ from pathlib import Path
 from ps.launch.engines import kubernetes, ray, slurm, spark
 from ps.launch.engines.base import BackendRequest, assign_host
 from ps.launch.engines.forwarded_variables import forwarded_variables, without_values
-from ps.launch.engines.placement import create_backend
+from ps.launch.engines.placement import contiguous_host, create_backend
 from ps.launch.options import RunOptions
 
 DRY_RUN = "--dry-run"
@@ -59,6 +59,7 @@ def dry_run_or_submit(options: RunOptions, argv: Sequence[str], dry_run: bool) -
     engine = create_backend(options, config.workers)
     for kind, count in (("server", config.servers * config.replicas), ("worker", config.workers)):
         for number in range(count):
-            host = assign_host(engine, number)
+            is_contiguous = options.is_torchrun and kind == "worker"
+            host = contiguous_host(engine.hosts, number, count) if is_contiguous else assign_host(engine, number)
             print(f"{kind} {number} on {host}: {shlex.join(engine.command(host))}")
     return 0

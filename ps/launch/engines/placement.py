@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 
@@ -74,15 +74,26 @@ def place_on_hosts(options: RunOptions) -> Iterator[RunOptions]:
         key = options.key
         if key is None and not is_loopback(pool.local_address):
             key = hidden_key()
-        yield replace(options, key=key, place=ProcessPlacer(config, engine, pool, can_move))
+        yield replace(options, key=key, place=ProcessPlacer(config, engine, pool, can_move, options.is_torchrun))
+
+
+def contiguous_host(hosts: Sequence[str], rank: int, workers: int) -> str:
+    """Return a rank's host if each one gets consecutive ranks, so that `rank % devices` selects distinct devices."""
+    return hosts[rank * len(hosts) // workers]
 
 
 class ProcessPlacer(Placer):
-    """A placer for the hosts of a backend. It starts round-robin, and replaces processes on the least loaded host."""
+    """A placer for the hosts of a backend. It starts round-robin, and replaces processes on the least loaded host.
 
-    def __init__(self, config: RunConfig, engine: LauncherBackend, pool: HostPool, can_move: bool) -> None:
+    Args:
+        is_contiguous: Give each host consecutive ranks instead, as torchrun does.
+    """
+
+    def __init__(
+        self, config: RunConfig, engine: LauncherBackend, pool: HostPool, can_move: bool, is_contiguous: bool = False
+    ) -> None:
         super().__init__(self)
-        self.can_move = can_move
+        self.can_move, self._is_contiguous = can_move, is_contiguous
         self._config, self._engine, self._pool = config, engine, pool
         self._previous: dict[str, str] = {}  # ended process -> its last host
         self._local_ranks: dict[str, tuple[str, int]] = {}  # running worker -> (address, local rank)
@@ -138,6 +149,8 @@ class ProcessPlacer(Placer):
         if not self.can_move:
             return assign_host(self._engine, int(number))
         hosts = self.hosts
+        if self._is_contiguous and kind == "worker":
+            return contiguous_host(hosts, int(number), self._config.workers)
         slots, load = Counter(hosts), self._count(kind)
         if kind == "server" and self._config.replicas > 1:  # a shard's copies need different hosts, whatever their size
             slots = Counter(slots.keys())

@@ -88,7 +88,7 @@ class GradientExchange:
         group.client._exchange_finite(arrays)
         group.check_present("backward", np.flatnonzero(present_W).tolist())
         if self._sums:
-            self.has_diverged |= bool(digests[1] != digests[0] ** 2)
+            self.has_diverged |= bool(digests[1] != digests[0] ** 2)  # their variance is zero only if all are equal
             self._differentiate(arrays)
         for index, (name, parameter) in enumerate(self._parameters.items()):
             if nonfinite_P[index]:

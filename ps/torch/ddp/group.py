@@ -75,8 +75,9 @@ class WorkerGroup:
             self.check_running()
             missing = next(rank for rank in range(self.size) if rank not in ranks)
             raise PeerError(
-                f"{call}: Worker {missing} has finished or was lost. Every worker must take the same number of steps. "
-                "To continue without lost workers, use psctl torchrun --on-worker-loss drop."
+                f"{call}: Worker {missing} has finished or was lost. Every worker must make the same calls, so "
+                "evaluate on one rank with model.module. To continue without lost workers, use psctl torchrun "
+                "--on-worker-loss drop."
             )
 
     def gather_bytes(self, call: str, payload: bytes, senders: int | None = None) -> dict[int, bytes]:

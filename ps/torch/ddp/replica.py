@@ -118,10 +118,10 @@ class _LoadHook:
         self._exchanged = exchanged
 
     def __call__(self, *_: Any) -> None:
-        self._exchanged.is_loaded = True
+        self._exchanged.loads += 1
 
     def __reduce__(self) -> Any:
-        return getattr, ({}, "__setitem__")  # takes two arguments and returns None
+        return getattr, ({}, "__setitem__")  # unpickles to a built-in that accepts the arguments and returns None
 
 
 class Replicas:
@@ -146,6 +146,11 @@ class Replicas:
         trained = {name: p for name, p in module.named_parameters() if p.requires_grad and name not in ignored}
         if not trained:
             raise ConfigError("DistributedDataParallel: The model has no parameter that requires a gradient.")
+        if complex_names := [name for name, parameter in trained.items() if parameter.is_complex()]:
+            raise ConfigError(
+                f"DistributedDataParallel: Parameter {complex_names[0]!r} is complex, which is not supported. Store "
+                "real numbers, and use torch.view_as_complex in the forward pass."
+            )
         ids = list(map(id, trained.values()))
         for replica in self._replicas:
             if list(map(id, replica.trained.values())) == ids:
@@ -158,6 +163,8 @@ class Replicas:
             )
         names = {replica.prefix + name for replica in self._replicas for name in replica.module.state_dict()}
         prefix = "" if names.isdisjoint(module.state_dict()) else f"model{len(self._replicas) + 1}."
+        if prefix and not self._group.rank:
+            log.warning("The script has wrapped another model. In --save, its names start with %r.", prefix)
         self._replicas.append(ModelReplica(self._group, module, prefix, trained))
         return self._replicas[-1]
 

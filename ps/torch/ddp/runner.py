@@ -6,11 +6,15 @@ if nothing will read the model after the script has ended, and otherwise 1.
 
 from __future__ import annotations
 
+import logging
 import os
 import runpy
 import socket
 import sys
+import traceback
 from collections.abc import Sequence
+from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import torch
@@ -18,11 +22,14 @@ import torch.distributed as dist
 
 import ps
 from ps.client.client import Client
+from ps.client.exit_state import is_clean_exit
 from ps.errors import StoppedError
 from ps.torch.ddp.group import worker_group
 from ps.torch.ddp.library_patches import REFUSALS, WITHOUT_LOCKSTEP, patch_on_import
 from ps.torch.ddp.module import DistributedDataParallel
 from ps.torch.ddp.process_group import init_process_group, refuse
+
+log = logging.getLogger("ps")
 
 
 def torchrun_variables(rank: int, hosts: Sequence[str]) -> dict[str, str]:
@@ -69,30 +76,40 @@ def install(client: Client) -> None:
 
 
 def run_script(argv: list[str]) -> None:
-    """Run a script, or after `-m` a module, as the main program."""
-    is_module = argv[0] == "-m"
+    """Run a script, or after `-m` a module, as the main program. It remains `__main__` until the process exits."""
+    is_module, path = argv[0] == "-m", os.path.abspath(argv[0])
     sys.argv = argv[is_module:]
-    sys.path.insert(0, os.getcwd() if is_module else os.path.dirname(os.path.realpath(argv[0])))
+    sys.path.insert(0, os.getcwd() if is_module else os.path.dirname(os.path.realpath(path)))
+    module = sys.modules["__main__"] = ModuleType("__main__")
     if is_module:
-        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        runpy._run_module_as_main(sys.argv[0])  # type: ignore[attr-defined]
     else:
-        runpy.run_path(argv[0], run_name="__main__")
+        module.__file__ = path
+        exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(module))
 
 
 def main() -> None:
+    """Run the script. Unless it fails, the client closes at exit, after the script's threads and exit handlers."""
     restart, restarts_max, publishes, *argv = sys.argv[1:]
     os.environ.update(TORCHELASTIC_RESTART_COUNT=restart, TORCHELASTIC_MAX_RESTARTS=restarts_max)
     os.environ.update(TORCHELASTIC_RUN_ID=os.environ["PS_JOB"], TORCHELASTIC_USE_AGENT_STORE="False")
-    with ps.connect() as client:
-        client._sharing.publishes_model = publishes == "1"
-        try:
-            install(client)
-            run_script(argv)
-            worker_group(client).before_collective()
-        except StoppedError:
-            if not client.should_stop:  # raises if the job has failed
-                raise
-        client._replicas.clear()  # the script has ended, so nothing would read a refreshed model
+    client = ps.connect()
+    client._sharing.publishes_model = publishes == "1"
+    try:
+        install(client)
+        run_script(argv)
+    except BaseException as error:
+        is_stop = isinstance(error, StoppedError) and not (client._worker.stopped and client._worker.stopped.failed)
+        if not (is_stop or is_clean_exit(error)):
+            client.close("".join(traceback.format_exception(error)))
+            raise
+    else:
+        if not (client._worker.registrar.count or client.rank):
+            log.warning(
+                "The script has not created a DistributedDataParallel, so ps has exchanged no gradients. Processes "
+                "that it starts itself, as with torch.multiprocessing.spawn, do not use ps."
+            )
+    worker_group(client).before_collective()
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Sending the changes that a script's optimizers make to their parameters, under any model other than `bsp`.
 
 Under `ssp` and `async`, each step is pushed as a gradient for `sgd:lr=1`. With local steps, the client accumulates it.
-The script's weights always take precedence over the servers': when it loads a checkpoint of its own, they are replaced.
+The weights with which the script starts, and those that it loads with `load_state_dict`, replace the servers'.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ import numpy as np
 import torch
 
 from ps.client.client import Client
+from ps.errors import ConfigError
 from ps.torch.ddp.group import WorkerGroup, worker_group
-from ps.torch.ddp.optimizer_steps import parameter_ids, watch_steps
+from ps.torch.ddp.optimizer_steps import OverflowWatcher, parameter_ids, watch_steps
 from ps.torch.numpy_bridge import ParameterMirror
 from ps.torch.write_detection import is_unchanged, record_digests
 from ps.types import Array
@@ -30,21 +31,23 @@ class ExchangedModel:
         baseline: Without local steps, the values of the last pull.
         stepped: The ids of the parameters that an optimizer has updated since the last exchange.
         has_forward, has_gradient: A forward pass has begun, or a backward pass has ended, since then.
-        has_overflowed: Its gradients are not finite, so a loss scaler may skip the step.
         is_outdated: Another model's step has ended a round in the middle of this one's, which has yet to load it.
-        is_loaded: The script has called `load_state_dict`.
+        loads: The number of `load_state_dict` calls since the last training forward pass.
+        has_started: There has been a training forward pass.
+        unseen_updates: How often the weights have changed before any optimizer has stepped them, or -1 once one has.
     """
 
     mirrors: dict[str, ParameterMirror]
     ids: set[int]
+    overflows: OverflowWatcher
     baseline: dict[str, Array] = field(default_factory=dict)
     stepped: set[int] = field(default_factory=set)
     has_forward: bool = False
     has_gradient: bool = False
-    has_overflowed: bool = False
     is_outdated: bool = False
-    is_loaded: bool = False
-    has_trained: bool = False
+    loads: int = 0
+    has_started: bool = False
+    unseen_updates: int = 0
 
 
 class UpdateExchange:
@@ -64,7 +67,8 @@ class UpdateExchange:
         mirrors = {name: ParameterMirror(name, parameter) for name, parameter in parameters.items()}
         values = {name: mirror.read() for name, mirror in mirrors.items()}
         client.register(values, optimizer="" if self._steps_locally else "sgd:lr=1")
-        self._models.append(model := ExchangedModel(mirrors, set(map(id, parameters.values()))))
+        model = ExchangedModel(mirrors, set(map(id, parameters.values())), OverflowWatcher(parameters.values()))
+        self._models.append(model)
         self._note_loaded(model)
         return model
 
@@ -73,11 +77,24 @@ class UpdateExchange:
     def before_forward(self, model: ExchangedModel) -> None:
         """Finish the previous step if necessary, and bring the model and the servers into agreement."""
         self.flush()
-        if model.is_loaded or not model.has_trained:
+        if model.loads or not model.has_started:
             self._adopt_script_weights(model)
         elif model.is_outdated:
             self._pull(model)
+        elif model.has_gradient and model.unseen_updates >= 0:
+            self._check_for_unseen_update(model)
         model.has_forward = True
+
+    def _check_for_unseen_update(self, model: ExchangedModel) -> None:
+        """Refuse a script whose steps the hooks miss. SAM changes the weights once before its first step."""
+        if not all(map(is_unchanged, model.mirrors.values())):
+            model.unseen_updates += 1
+            record_digests(model.mirrors.values())
+        if model.unseen_updates > 1:
+            raise ConfigError(
+                "The script updates its weights by hand or from master copies, so they cannot be exchanged under "
+                f"{self._group.client.config.consistency}. Give them to a torch.optim.Optimizer, or use bsp."
+            )
 
     def _before_collective(self) -> None:
         self.flush()
@@ -87,7 +104,8 @@ class UpdateExchange:
 
     def after_backward(self, model: ExchangedModel) -> None:
         """Note that a step has begun."""
-        model.has_gradient, model.has_overflowed = True, _has_nonfinite_gradient(model)
+        model.has_gradient = True
+        model.overflows.after_backward()
 
     def _before_step(self, optimizer: torch.optim.Optimizer) -> None:
         for model in self._models:
@@ -97,7 +115,7 @@ class UpdateExchange:
     def _after_step(self, optimizer: torch.optim.Optimizer) -> None:
         for model in self._models:
             if model.has_gradient and (ids := model.ids & parameter_ids(optimizer)):
-                model.stepped |= ids
+                model.stepped, model.unseen_updates = model.stepped | ids, -1
                 parameters = (mirror.parameter for mirror in model.mirrors.values())
                 if all(id(parameter) in model.stepped or parameter.grad is None for parameter in parameters):
                     self._exchange(model)
@@ -105,14 +123,15 @@ class UpdateExchange:
     def flush(self) -> None:
         """End the steps that have left some parameters out, and those that a loss scaler has skipped."""
         for model in self._models:
-            if model.stepped or (model.has_overflowed and not _has_nonfinite_gradient(model)):
+            if model.stepped or model.overflows.has_skipped_step:
                 self._exchange(model)
 
     def _exchange(self, model: ExchangedModel) -> None:
         client = self._group.client
         if model.is_outdated:  # only if no optimizer has stepped
             self._pull(model)
-        model.stepped, model.has_forward, model.has_gradient, model.has_overflowed = set(), False, False, False
+        model.stepped, model.has_forward, model.has_gradient = set(), False, False
+        model.overflows.reset()
         if client._closed:
             return
         values = {name: mirror.read() for name, mirror in model.mirrors.items()}
@@ -136,7 +155,7 @@ class UpdateExchange:
         for model in self._models:
             if model.has_forward:
                 model.is_outdated = True
-            elif model.has_trained and not model.is_loaded:
+            elif model.has_started and not model.loads:
                 self._pull(model)
 
     def _pull(self, model: ExchangedModel) -> None:
@@ -153,14 +172,14 @@ class UpdateExchange:
         record_digests(model.mirrors.values())
         for name, mirror in () if self._steps_locally else model.mirrors.items():
             if name not in model.baseline:
-                model.baseline[name] = np.empty(mirror.array.shape, _master(mirror.array))
+                model.baseline[name] = np.empty(mirror.array.shape, _server_dtype(mirror.array))
             np.copyto(model.baseline[name], mirror.array)
 
     # ---- barriers and the end of training ---------------------------------------------------------------------------
 
     def refreshable(self, is_final: bool) -> list[str]:
         """Return the names of the parameters that the script has not changed since its last step."""
-        models = (model for model in self._models if model.has_trained)
+        models = (model for model in self._models if model.has_started)
         return [name for model in models for name, mirror in model.mirrors.items() if is_unchanged(mirror)]
 
     def refresh(self, values: Mapping[str, Array]) -> None:
@@ -178,14 +197,16 @@ class UpdateExchange:
 
     def _adopt_script_weights(self, model: ExchangedModel) -> None:
         """Replace the servers' values with the lowest rank's, if the script has loaded others than it trained."""
-        client, is_first = self._group.client, not model.has_trained
+        client, is_first = self._group.client, not model.has_started
         is_changed = not all(map(is_unchanged, model.mirrors.values()))
-        model.has_trained, model.is_loaded = True, False
-        if not (is_first or is_changed):  # such as after an evaluation with averaged weights
+        # One rank alone may load averaged weights for an evaluation, and then load its own again.
+        is_swapped_back = model.loads > 1 and not (is_first or is_changed)
+        model.has_started, model.loads = True, 0
+        if is_swapped_back:
             return
-        is_resumed = is_first and bool(client._worker.start_clock)
+        differs_from_servers = is_changed or (is_first and client._worker.start_clock > 0)
         call = "forward" if is_first else "forward after load_state_dict"
-        votes = self._group.gather_bytes(call, b"!" if is_changed or is_resumed else b"")
+        votes = self._group.gather_bytes(call, b"overwrite" if differs_from_servers else b"")
         if any(votes.values()):
             with client.lock:
                 self._overwrite(model, root=min(votes))
@@ -198,10 +219,11 @@ class UpdateExchange:
         worker.finish(math.inf)
         worker.settle("load_state_dict", math.inf)
         latest = max(map(int, group.gather_bytes("load_state_dict", b"%d" % worker.session.clock).values()))
-        write_clock = -(-latest // round_clocks) * round_clocks + round_clocks
+        # Fragments end their rounds at different clocks, so one whole round passes before the write and one after it.
+        write_clock = math.ceil(latest / round_clocks) * round_clocks + round_clocks
         while worker.session.clock < write_clock + round_clocks:
             if worker.session.clock == write_clock and group.rank == root:
-                worker.overrides.write({name: array.astype(_master(array)) for name, array in values.items()})
+                worker.overrides.write({name: array.astype(_server_dtype(array)) for name, array in values.items()})
                 worker.overrides.send(math.inf)
             client.tick()
         worker.finish(math.inf)
@@ -214,14 +236,8 @@ class UpdateExchange:
             self._pull_all()
 
 
-def _master(array: Array) -> np.dtype[np.floating]:
+def _server_dtype(array: Array) -> np.dtype[np.floating]:
     return np.promote_types(array.dtype, np.float32)
-
-
-def _has_nonfinite_gradient(model: ExchangedModel) -> bool:
-    grads = [mirror.parameter.grad for mirror in model.mirrors.values() if mirror.parameter.grad is not None]
-    sums = [(grad._values() if grad.is_sparse else grad).detach().sum(dtype=torch.float32) for grad in grads]
-    return bool(sums) and not torch.stack([total.to(sums[0].device) for total in sums]).isfinite().all()
 
 
 _EXCHANGES: WeakKeyDictionary[Client, UpdateExchange] = WeakKeyDictionary()

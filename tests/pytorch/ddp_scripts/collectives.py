@@ -1,5 +1,6 @@
 """Run each collective of `torch.distributed`, and save the results. Usage: collectives.py FOLDER"""
 
+import atexit
 import os
 import sys
 
@@ -42,6 +43,8 @@ dist.reduce(reduced := own(), 1)
 results |= {"gather": gathered, "reduce": reduced} if rank == 1 else {}
 dist.all_reduce(pending := own(), async_op=True).wait()
 results["async"] = pending
-dist.monitored_barrier()
-torch.save(results, f"{sys.argv[1]}/{rank}.pt")
-dist.destroy_process_group()
+results["is_file_absolute"] = os.path.isabs(__file__)
+atexit.register(dist.destroy_process_group)
+atexit.register(dist.monitored_barrier)
+atexit.register(lambda: torch.save(sys.modules["__main__"].results, f"{sys.argv[1]}/{rank}.pt"))
+sys.exit()

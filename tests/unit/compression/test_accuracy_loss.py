@@ -47,6 +47,10 @@ def test_table_matches_stored_results():
     assert stored_costs() == COSTS
 
 
+def test_averaged_gradients_are_judged_by_the_worst_optimizer():
+    assert warnings_for("sign", "average", "bsp") == warnings_for("sign", MOMENTUM, "bsp") != set()
+
+
 def test_auto_and_recommend_offer_only_codecs_without_a_warning():
     assert {CANDIDATE, *COMPRESSIONS}.isdisjoint(codec for codec, _ in COSTS)
 
