@@ -15,6 +15,7 @@ import torch
 from ps.client.client import Client
 from ps.client.state_entry import StepPoint
 from ps.compression.factors import Factors
+from ps.compression.parameter_override_frames import OptimizerOverride
 from ps.config.conflict_features import TABLES, TORCH_CLIP_NORM, TORCH_OVERLAP, TORCH_PROCESS_GROUP, TORCH_SCALER
 from ps.config.conflicts import check_conflicts
 from ps.errors import ConfigError
@@ -326,6 +327,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         for (optimizer, lr, owner), names in self._group_tracker.take_changes(name_registry(client).sent_settings):
             if self._saved_state is None or (self._saved_state.sets_rates and not self._saved_state.may_lag):
                 client.step_by(names, optimizer, lr, owner=owner)
+            else:  # a group of previously frozen parameters must still be pushed and pulled
+                client._worker.overrides.set_optimizer(names, OptimizerOverride(optimizer, lr, owner), send=False)
         if self._can_write:
             if written := self._write_detector.changes(client.pull):
                 client.write(written)

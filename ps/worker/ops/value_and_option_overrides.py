@@ -40,8 +40,10 @@ class OverrideQueue:
         self._unsent: dict[int, set[int]] = {}  # by slice: members whose override has not been sent
         self._written: dict[int, Float] = {}  # by slice: unsent values, with NaN for unchanged elements
 
-    def set_optimizer(self, names: list[str], override: OptimizerOverride) -> None:
+    def set_optimizer(self, names: list[str], override: OptimizerOverride, *, send: bool = True) -> None:
         """Queue an optimizer override for the named parameters, effective from the next gradient.
+
+        Without `send`, this worker only treats the parameters as trained, and another worker sends the override.
 
         Raises:
             ConfigError: The servers would reject the optimizer.
@@ -57,7 +59,8 @@ class OverrideQueue:
                 pieces = keyspace.slices[slice_id].pieces
                 member = bisect_left(pieces, index, key=lambda piece: piece.parameter)
                 self._overrides.setdefault(slice_id, [None] * len(pieces))[member] = override
-                self._unsent.setdefault(slice_id, set()).add(member)
+                if send:
+                    self._unsent.setdefault(slice_id, set()).add(member)
                 touched.add(slice_id)
         for slice_id in touched:
             first = self._overrides[slice_id][0]
