@@ -186,11 +186,11 @@ class CheckpointStateMixin(ClientBase):
     def _capture_at(self, point: StepPoint) -> None:
         if self._captured is None or self._captured_at is not None:
             return
-        self._captured_at = point
+        captured, self._captured_at = self._captured, point  # a rejoin while `get` waits discards the capture
         for name, entry in self._states.items():
             # Up to its next batch, the script may have changed any of its state since the tick.
             if entry.moves_behind or (point <= StepPoint.BATCH and not entry.is_internal):
-                self._captured[name] = entry.get()
+                captured[name] = entry.get()
 
     def _reopen_setup(self) -> None:
         """Undo `end_setup`, so that its next call applies the newest state that a peer has."""
@@ -268,8 +268,10 @@ class CheckpointStateMixin(ClientBase):
             and not self._can_finish_batch()
             and checkpointer.begin()
         ):
-            self._captured = {name: entry.get() for name, entry in self._states.items() if not entry.moves_behind}
-            self._captured_at = None
+            captured = {name: entry.get() for name, entry in self._states.items() if not entry.moves_behind}
+            if self._has_outdated_state:  # the worker has rejoined while `get` waited for a pull
+                return
+            self._captured, self._captured_at = captured, None
             self._final_clock = self._worker.session.clock if checkpointer.is_final else -1
             if replica := capture_replica(self._worker):
                 self._captured[LOCAL_STEPS] = replica
@@ -299,7 +301,9 @@ class CheckpointStateMixin(ClientBase):
         if self._captured_at is None:
             self._reach(StepPoint.BATCH if is_final else StepPoint.UPDATE)
         self._watch_forward(False)
-        assert self._captured is not None and self._captured_at is not None
+        if self._captured is None:  # a rejoin has discarded it
+            return
+        assert self._captured_at is not None
         state, self._captured, worker = self._captured, None, self._worker
         if worker.session.by_version:  # a late push returns to the residual only after the tick
             state[RESIDUALS] = self._states[RESIDUALS].get()

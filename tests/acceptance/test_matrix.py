@@ -9,6 +9,8 @@ from tests.acceptance.matrix import Cell, all_cells, judge, sample_cells
 REGRESSIONS = [
     Cell("gan", "ssp", ("add", "resume")),  # the cut follows the first of a joiner's two clocks per batch
     Cell("plateau_registered", "async", ("outage", "restart")),  # the only peer has not seen the latest decay
+    Cell("overlap", "async", ("add", "outage")),  # the rejoin happens while a capture waits for a pull
+    Cell("add_param_group", "bsp", ("outage", "resume")),  # a worker that sends no rates unfreezes a group
 ]
 SAMPLE = {*sample_cells(seed=0), *REGRESSIONS}
 CELLS = [
