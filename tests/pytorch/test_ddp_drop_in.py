@@ -208,6 +208,28 @@ def test_compressed_gradients_keep_the_replicas_identical(codec, loss_ratio_max)
     assert held_out_loss(first) < loss_ratio_max * held_out_loss(expected)
 
 
+@pytest.mark.parametrize("codec", ["onebit", "int8", "sign"])
+@pytest.mark.parametrize("first_masked_step", [0, 4])
+@pytest.mark.parametrize("pattern", ["elements", "rows", "columns"])
+def test_compressed_mean_keeps_the_zeros_of_a_gradient_hook(codec, first_masked_step, pattern):
+    shape = {"elements": (48, 32), "rows": (48, 1), "columns": (1, 32)}[pattern]
+    mask = (torch.rand(shape, generator=torch.Generator().manual_seed(1)) < 0.5).expand(48, 32)
+
+    def train(client):
+        model, grads = DistributedDataParallel(net := Net(), client=client), []
+        for step in range(10):
+            if step == first_masked_step:
+                net.first.weight.register_hook(lambda grad: grad * mask)
+            net.zero_grad()
+            loss_of(model, client.rank, step).backward()
+            grads.append(net.first.weight.grad.clone())
+        return torch.stack(grads[first_masked_step:])
+
+    first, second = run(train, compression=codec)
+    assert torch.equal(first, second)
+    assert not first[:, ~mask].any() and first[:, mask].any(dim=0).all()
+
+
 def test_replicas_that_received_different_gradients_are_resynchronized():
     def train(client):
         model = DistributedDataParallel(net := Net(), client=client)

@@ -10,6 +10,7 @@ Shape letters: P parameters, W workers, F flags.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import compress
 
 import numpy as np
 import torch
@@ -19,6 +20,7 @@ from ps import kernels
 from ps.checkpoint.worker_state_keys import GRADIENT_FLAGS, GRADIENT_PREFIX
 from ps.keyspace import Options
 from ps.torch.ddp.group import WorkerGroup
+from ps.torch.ddp.masked_gradients import SharedZeros
 from ps.types import Array
 
 SUM_DECAY = 2.0**-7  # keeps the sum small enough for float32 to resolve the latest gradient
@@ -53,7 +55,7 @@ class GradientExchange:
             )
             for name, rule in rules.items()
         }
-        slots[self._flags_name] = np.zeros(2 * len(parameters) + group.size + 2)
+        slots[self._flags_name] = np.zeros(3 * len(parameters) + group.size + 2)
         client.register(slots, options, optimizer="average", out=slots)
         for _ in range(STALE_ROUNDS if client._worker.start_clock else 0):
             client.tick()
@@ -64,6 +66,7 @@ class GradientExchange:
             for name in self._parameters
             if any(codecs.pull_codec(keyspace.slices[i]) is not None for i in keyspace.slices_of[name])
         }
+        self._zeros = SharedZeros(group, self._sums)
         if self._sums:
             client.step_by(self._sums, SUM_OPTIMIZER, 1.0)
 
@@ -75,8 +78,8 @@ class GradientExchange:
         worker becomes NaN on all, so that their loss scalers agree.
         """
         group, count = self._group, len(self._parameters)
-        flags_F = np.zeros(2 * count + group.size + 2)
-        used_P, nonfinite_P, present_W, digests = np.split(flags_F, [count, 2 * count, 2 * count + group.size])
+        flags_F = np.zeros(3 * count + group.size + 2)
+        used_P, nonfinite_P, masked_P, present_W, digests = np.split(flags_F, [count, 2 * count, 3 * count, -2])
         present_W[group.rank], digests[:] = 1, (self._digest, self._digest**2)
         arrays = {self._flags_name: flags_F}
         for index, (name, parameter) in enumerate(self._parameters.items()):
@@ -85,11 +88,13 @@ class GradientExchange:
             if not kernels.all_finite(array.reshape(-1)):  # the servers would reject the whole push
                 nonfinite_P[index] = 1
                 array.fill(0)
+            masked_P[index] = name in self._sums and self._zeros.observe(name, array)
         group.client._exchange_finite(arrays)
         group.check_present("backward", np.flatnonzero(present_W).tolist())
         if self._sums:
             self.has_diverged |= bool(digests[1] != digests[0] ** 2)  # their variance is zero only if all are equal
-            self._differentiate(arrays)
+            masked = list(compress(self._parameters, masked_P))
+            self._differentiate(arrays, self._zeros.gather(masked) if masked else {})
         for index, (name, parameter) in enumerate(self._parameters.items()):
             if nonfinite_P[index]:
                 arrays[name].fill(np.nan)
@@ -114,12 +119,18 @@ class GradientExchange:
         else:
             parameter.grad.copy_(mean)
 
-    def _differentiate(self, arrays: Mapping[str, Array]) -> None:
-        """Turn the pulled sums into gradients, and note their digest."""
+    def _differentiate(self, arrays: Mapping[str, Array], nonzero_bits: Mapping[str, Array]) -> None:
+        """Turn the pulled sums into gradients, and note their digest.
+
+        Where a masked gradient is zero on all workers, the change of the sum is deferred to a later step.
+        """
         digest = xxhash.xxh3_64()
         for name, previous in self._sums.items():
             current = arrays[name].copy()
             previous *= np.float32(1 - SUM_DECAY)
+            if name in nonzero_bits:
+                is_nonzero = np.unpackbits(nonzero_bits[name], count=current.size).view(bool)
+                current = np.where(is_nonzero.reshape(current.shape), current, previous)
             np.subtract(previous, current, out=arrays[name])
             self._sums[name] = current
             digest.update(arrays[name].reshape(-1).data)
