@@ -20,6 +20,7 @@ from tests.sim.oracles.problem import SLICE_ELEMENTS, Problem
 # Cluster optimizer spec -> reference optimizer spec. Wrappers have no effect, because BSP has no staleness or drift.
 RULES = {
     "add": "add",
+    "average": "average",
     "sgd:lr=0.1": "sgd:lr=0.1",
     "sgd:lr=0.1,weight_decay=0.01": "sgd:lr=0.1,weight_decay=0.01",
     "momentum:lr=0.1,decay=0.8": "momentum:lr=0.1,decay=0.8",
@@ -64,10 +65,11 @@ def test_bsp_matches_single_process_bitwise(repeat: int, rule: str, workers: int
     seed = (repeat * len(RULES) + list(RULES).index(rule)) * len(WORKERS) + WORKERS.index(workers)
     rng = np.random.default_rng(seed)
     uses_dcasgd = "dcasgd" in rule  # dcasgd assumes that workers compute on the values last sent, so pull everything
+    is_scaled = rule not in ("add", "average")
     problem = Problem(
         seed, workers, clocks=5, uneven=rng.random() < 0.7, sparse=rng.random() < 0.4, repeated=rng.random() < 0.4,
         lazy=rng.random() < 0.3 and not uses_dcasgd,
-        options={"cut": Options(lr_scale=0.5), "wide": Options(weight_decay=0.03)} if rule != "add" else {},
+        options={"cut": Options(lr_scale=0.5), "wide": Options(weight_decay=0.03)} if is_scaled else {},
     )  # fmt: skip
     schedule = "cosine:clocks=6,warmup=2" if rng.random() < 0.3 else "constant"
     run = simulate(

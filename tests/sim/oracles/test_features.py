@@ -20,8 +20,9 @@ from ps.messages import (
     PlaceSlices,
     PullReply,
 )
+from ps.messages.collectives import CollectiveDone
 from ps.messages.outage import Dropped, KeepWaiting
-from ps.messages.state_transfer import StateDownload, StateUploadAck, StateWanted
+from ps.messages.state_transfer import ModelWanted, StateDownload, StateUploadAck, StateWanted
 from tests.sim.helpers import simulate
 
 
@@ -30,6 +31,7 @@ def registered(client: Client) -> tuple[set[type], int]:
     features = client._worker.features
     handled = {*features.from_controller, *features.from_servers, *features.from_workers}
     always = {StateDownload, StateUploadAck, StateWanted, Dropped, EnrollReply, KeepWaiting}  # for joins and outages
+    always |= {CollectiveDone, ModelWanted}  # for collectives and readers
     return handled - always, len(features.timers)
 
 
