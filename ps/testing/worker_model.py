@@ -10,8 +10,11 @@ import numpy as np
 
 from ps.client.client import Client
 from ps.client.validation import Gradients
+from ps.compression import onebit_rotated
 from ps.compression.base import Memory
 from ps.compression.factors import Factors
+from ps.compression.gradient_mask import MaskDetector
+from ps.compression.onebit import uses_rotation
 from ps.compression.slice_codecs import FACTORS, RAW, Frame
 from ps.messages import PullReply, PushResults, PushStatus, TickAck
 from ps.optim.add import Add
@@ -46,6 +49,7 @@ class WorkerModel:
         self.base_version: dict[int, int] = {}  # version read before the last tick
         # codec state of slices that are compressed or had a push refused
         self.codecs, self.memory = checker.codecs, dict[int, Memory]()
+        self.masks: dict[int, MaskDetector] = {}
         self.summed: dict[int, Array] = {}
         self.weights: dict[tuple[int, int], float] = {}  # (slice, clock) -> total weight of accumulated pushes
         self.has_sent = False  # whether the accumulated gradients have been sent
@@ -233,8 +237,14 @@ class WorkerModel:
         item = self.worker.keyspace.slices[slice_id]
         codec, memory = self.codecs.push_codec(item), self._memory(slice_id)
         if codec is not None and self.client.clock >= codec.warmup and slice_id not in self.owed:
-            data = np.empty(codec.bytes_max(item.rows, item.columns), np.uint8)
-            length = codec.encode(np.asarray(frame, np.float32), memory, data)
+            grad_N = np.asarray(frame, np.float32)
+            data = np.empty(codec.bytes_max(item.rows, item.columns) + onebit_rotated.mask_bytes(item.size), np.uint8)
+            if uses_rotation(codec) and slice_id not in self.masks:
+                self.masks[slice_id] = onebit_rotated.mask_detector(memory)
+            if uses_rotation(codec) and self.masks[slice_id].observe(grad_N):
+                length = onebit_rotated.encode_masked(codec, grad_N, memory, data)
+            else:
+                length = codec.encode(grad_N, memory, data)
             if length < item.nbytes:
                 return Frame(codec.ID, data[:length])
             frame = self._decode(slice_id, Frame(codec.ID, data[:length]))
