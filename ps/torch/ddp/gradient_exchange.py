@@ -64,7 +64,7 @@ class GradientExchange:
         self._sums = {
             name: slots[name]
             for name in self._parameters
-            if any(codecs.pull_codec(keyspace.slices[i]) is not None for i in keyspace.slices_of[name])
+            if slots[name].size and any(codecs.pull_codec(keyspace.slices[i]) for i in keyspace.slices_of[name])
         }
         self._zeros = SharedZeros(group, self._sums)
         if self._sums:
