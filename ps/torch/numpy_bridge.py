@@ -35,6 +35,16 @@ class ParameterMirror:
         It is looked up on every access, because a script may replace the parameter's storage at any time.
         """
         data = self.parameter.data
+        self.check_unconverted(data)
+        if data.device.type == "cpu" and data.is_contiguous():
+            self._host_copy = None
+            return to_array(data)
+        if self._host_copy is None:
+            self._host_copy = to_array(torch.empty_like(data, device="cpu", memory_format=torch.contiguous_format))
+        return self._host_copy
+
+    def check_unconverted(self, data: torch.Tensor) -> None:
+        """Raise ConfigError if the parameter's `data` has another dtype or shape than when it was wrapped."""
         if data.dtype != self._dtype or data.shape != self._shape:
             expected, got = (
                 f"{tuple(shape)} {dtype}" for shape, dtype in ((self._shape, self._dtype), (data.shape, data.dtype))
@@ -43,12 +53,6 @@ class ParameterMirror:
                 f"Parameter {self.name!r} changed from {expected} to {got} after it was wrapped. "
                 "Convert the model (.half, .double) before wrapping it or its optimizer."
             )
-        if data.device.type == "cpu" and data.is_contiguous():
-            self._host_copy = None
-            return to_array(data)
-        if self._host_copy is None:
-            self._host_copy = to_array(torch.empty_like(data, device="cpu", memory_format=torch.contiguous_format))
-        return self._host_copy
 
     def read(self) -> Array:
         """Return the parameter's current value as an array, refreshing the host copy if there is one."""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 import numpy as np
+import torch
 import xxhash
 from torch.utils.weak import WeakTensorKeyDictionary
 
@@ -15,6 +17,8 @@ from ps.torch.numpy_bridge import ParameterMirror
 from ps.types import Array
 
 FetchValues = Callable[[list[str]], Mapping[str, Array]]
+COPIED_ELEMENTS_MAX = 1024  # a smaller parameter is cheaper to copy from an accelerator than to reduce there
+INTEGER_OF_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 @dataclass
@@ -22,7 +26,17 @@ class Baseline:
     """A digest of a parameter's last synchronized value, plus a full copy once the script has written to it."""
 
     digest: int
+    uses_checksums: bool  # it stays comparable if the script moves the model to another device
     copy: Array | None = None
+
+    @classmethod
+    def of(cls, mirror: ParameterMirror, copy: Array | None = None) -> Baseline:
+        """Return the baseline of a parameter's current value, which is also written into `copy`."""
+        data = mirror.parameter.data
+        uses_checksums = not data.is_cpu and data.numel() > COPIED_ELEMENTS_MAX
+        if copy is not None:
+            np.copyto(copy, mirror.read())
+        return cls(_fingerprint(mirror, uses_checksums), uses_checksums, copy)
 
 
 _BASELINES = WeakTensorKeyDictionary()  # parameter -> baseline, shared by all optimizers that train it
@@ -31,26 +45,21 @@ _BASELINES = WeakTensorKeyDictionary()  # parameter -> baseline, shared by all o
 def record_baseline(mirrors: Iterable[ParameterMirror]) -> None:
     """Record the parameters' current values as the baseline for detecting later writes."""
     for mirror in mirrors:
-        array, baseline = mirror.read(), _BASELINES.get(mirror.parameter)
-        if baseline is None:
-            _BASELINES[mirror.parameter] = Baseline(digest(array))
-            continue
-        baseline.digest = digest(array)
-        if baseline.copy is not None:
-            np.copyto(baseline.copy, array)
+        baseline = _BASELINES.get(mirror.parameter)
+        _BASELINES[mirror.parameter] = Baseline.of(mirror, None if baseline is None else baseline.copy)
 
 
 def record_digests(mirrors: Iterable[ParameterMirror]) -> None:
-    """Record a baseline for parameters that were just read or loaded, without another copy from their device."""
+    """Record a baseline without a copy, for parameters whose writes are never sent."""
     for mirror in mirrors:
-        _BASELINES[mirror.parameter] = Baseline(digest(mirror.array))
+        _BASELINES[mirror.parameter] = Baseline.of(mirror)
 
 
 def is_unchanged(mirror: ParameterMirror) -> bool:
     """Return whether a parameter still holds its baseline value."""
     try:
         # reading waits for an overlapped pull, which renews the baseline
-        return not mirror.parameter.is_meta and digest(mirror.read()) == _BASELINES[mirror.parameter].digest
+        return not mirror.parameter.is_meta and _current_digest(mirror) == _BASELINES[mirror.parameter].digest
     except ConfigError:  # converted to another dtype or shape
         return False
 
@@ -71,7 +80,7 @@ class WriteDetector:
 
     def scan(self) -> int:
         """Find the modified parameters. Return a hash of their values in [1, 2**20), or 0 if there are none."""
-        digests = {name: digest(mirror.read()) for name, mirror in self._mirrors.items()}
+        digests = {name: _current_digest(mirror) for name, mirror in self._mirrors.items()}
         self.modified = {
             name: current
             for name, current in digests.items()
@@ -97,6 +106,21 @@ class WriteDetector:
 def digest(array: Array) -> int:
     """Return a fast 64-bit hash of an array's bytes."""
     return xxhash.xxh3_64_intdigest(array.reshape(-1).view(np.uint8).data)
+
+
+def _current_digest(mirror: ParameterMirror) -> int:
+    return _fingerprint(mirror, _BASELINES[mirror.parameter].uses_checksums)
+
+
+def _fingerprint(mirror: ParameterMirror, uses_checksums: bool) -> int:
+    """Return a hash of a parameter, or of checksums that its device computes, which avoids a copy to the host."""
+    if not uses_checksums:
+        return digest(mirror.read())
+    mirror.check_unconverted(data := mirror.parameter.data)
+    bits = data.reshape(-1).view(INTEGER_OF_SIZE[data.itemsize])
+    side = math.isqrt(len(bits))  # row and column sums together also reveal values that have only moved
+    square = bits[: side * side].view(side, side)
+    return digest(torch.cat([square.sum(0), square.sum(1), bits[side * side :].long()]).cpu().numpy())
 
 
 def _mask_unchanged(array: Array, before: Array | None) -> Array:
