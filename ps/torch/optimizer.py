@@ -170,6 +170,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self._siblings: Iterable[DistributedOptimizer] = name_registry(client).optimizers
         else:  # all ranks must refresh the same optimizers, so they do not depend on garbage collection
             self._siblings = siblings = _GROUP_OPTIMIZERS.setdefault(process_group, [])
+            if self._worker.call_client(lambda client: name_registry(client).wrapper_count == 1):
+                siblings.clear()  # they belong to an earlier job
             siblings[:] = [*(other for other in siblings if not other._trained.keys() <= self._trained.keys()), self]
         if client is not None and optimizer.state and not self._steps_locally and has_moments(optimizer):
             self._warn_of_own_moments(client)

@@ -383,3 +383,19 @@ def train_with_barriers(context: RankContext) -> tuple[dict[str, bytes], dict[st
 def test_barrier_refreshes_all_ranks(world: GroupHarness, consistency: str) -> None:
     results = assert_succeeded(world.run(train_with_barriers, consistency=consistency, compression="onebit"))
     assert all(own == results[0][1] for own, _ in results)
+
+
+def train_named_model(context: RankContext, name: str) -> list[float]:
+    model = nn.ParameterDict({name: torch.zeros(2)})
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    optimizer = DistributedOptimizer(optimizer, model, context.client, process_group=context.group)
+    for _ in range(2):
+        optimizer.zero_grad()
+        model[name].sum().backward()
+        optimizer.step()
+    return model[name].tolist()
+
+
+def test_a_group_trains_another_model_in_a_second_job(world: GroupHarness) -> None:
+    for name in ("first", "second"):
+        assert world.run(train_named_model, name, consistency="local:every=2") == [[-2, -2]] * 4
