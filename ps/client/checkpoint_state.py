@@ -268,8 +268,9 @@ class CheckpointStateMixin(ClientBase):
             and not self._can_finish_batch()
             and checkpointer.begin()
         ):
+            incarnation = self._worker.incarnation
             captured = {name: entry.get() for name, entry in self._states.items() if not entry.moves_behind}
-            if self._has_outdated_state:  # the worker has rejoined while `get` waited for a pull
+            if self._worker.incarnation != incarnation:  # it has rejoined while `get` waited for a pull
                 return
             self._captured, self._captured_at = captured, None
             self._final_clock = self._worker.session.clock if checkpointer.is_final else -1
