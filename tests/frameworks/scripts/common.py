@@ -54,6 +54,7 @@ def trainer_options():
         "gradient_accumulation_steps": 2,
         "max_steps": 24,
         "learning_rate": 0.01,
+        "adam_epsilon": 1e-6,  # the key bias has no gradient, so the default would magnify its rounding errors
         "use_cpu": True,
         "bf16": False,
         "report_to": [],
