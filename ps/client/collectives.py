@@ -82,17 +82,13 @@ class CollectivesMixin(ClientBase):
         if self.rank == root:
             array = _checked_array("broadcast", value)
             payload = msgpack.packb([array.dtype.str, _pack_array(array)])
-        dtype, packed = msgpack.unpackb(self._broadcast_bytes("broadcast", payload, root, timeout))
-        return _unpack_array(packed, np.dtype(dtype))
-
-    def _broadcast_bytes(self, call: str, payload: bytes, root: int, timeout: float | None = None) -> bytes:
-        """Return the payload of worker `root`. The others must pass an empty one."""
-        payloads = self._gather_bytes(f"{call} from worker {root}", payload, timeout, senders=1)
+        payloads = self._gather_bytes(f"broadcast from worker {root}", payload, timeout, senders=1)
         if root not in payloads:
             raise PeerError(
-                f"{call}: Worker {root} has finished, was lost or does not exist, so it cannot be the root."
+                f"broadcast: Worker {root} has finished, was lost or does not exist, so it cannot be the root."
             )
-        return payloads[root]
+        dtype, packed = msgpack.unpackb(payloads[root])
+        return _unpack_array(packed, np.dtype(dtype))
 
     def _gather_bytes(
         self, call: str, payload: bytes, timeout: float | None = None, senders: int | None = None

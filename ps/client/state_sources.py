@@ -61,9 +61,8 @@ class StateSources:
         """Fetch the state of a live peer, or only the published snapshot. That also supplements a peer that lags."""
         self._download, self._has_asked_peer = self._transfer.download(from_peer), from_peer
         self._snapshot, self._requested_at = parse_snapshot(self._download.data), self._worker.session.clock
-        if (
-            from_peer and self._snapshot and self._snapshot[0].clock < self._requested_at
-        ):  # the chief may have been ahead
+        # The chief may have been ahead of the peer.
+        if from_peer and self._snapshot and self._snapshot[0].clock < self._requested_at:
             published = parse_snapshot(self._transfer.download(from_peer=False).data)
             self._snapshot += [part for part in published if part.clock <= self._requested_at]
 

@@ -15,7 +15,7 @@ from ps.types import Array, Float32
 SAMPLE_SIDE = 32
 NONZEROS_MIN = 8  # a sample with fewer says nothing, so the whole gradient is examined
 SPARSE_SHARE = 0.25  # this share of zeros is a mask, wherever they are
-LASTING_SHARE = 0.01  # so is this share of zeros in elements that have not yet been nonzero after a zero
+PERSISTENT_SHARE = 0.01  # so is this share of zeros in elements that have not yet been nonzero after a zero
 NEVER_ZERO, STILL_ZERO, RECOVERED = range(3)
 
 
@@ -50,10 +50,11 @@ class MaskDetector:
             return bool(np.count_nonzero(nonzero) < (1 - SPARSE_SHARE) * np.count_nonzero(self._exposed(nonzero)))
         exposed_RC = self._exposed(nonzero_RC)
         zero_RC, exposed = exposed_RC & ~nonzero_RC, np.count_nonzero(exposed_RC)
-        lasting_RC = zero_RC & (history_RC != RECOVERED)
-        history_RC[lasting_RC] = STILL_ZERO
+        persistent_RC = zero_RC & (history_RC != RECOVERED)
+        history_RC[persistent_RC] = STILL_ZERO
         return bool(
-            exposed - nonzeros >= SPARSE_SHARE * exposed or np.count_nonzero(lasting_RC) >= LASTING_SHARE * exposed
+            exposed - nonzeros >= SPARSE_SHARE * exposed
+            or np.count_nonzero(persistent_RC) >= PERSISTENT_SHARE * exposed
         )
 
     def forget(self) -> None:
